@@ -6,14 +6,16 @@ from itertools import islice
 import msgspec
 
 #: Maximum numbers of kinds, and of calls that no worker has received.  The oldest are dropped.
-KINDS_MAX, UNRECEIVED_MAX = 10_000, 100_000
+KINDS_MAX = 10_000
+UNRECEIVED_MAX = 100_000
 
 
 class Sent(msgspec.Struct, frozen=True, gc=False):
     """Calls that one process has sent within a second.  `events.calls.Route` explains the fields."""
 
-    #: When the first was sent, by the publisher's clock; and when the cluster has got the event, which is after the last.
+    #: When the first call was sent, by the publisher's clock.
     at: float
+    #: When the cluster received the event.  All of the calls were sent before that.
     recorded: float
     is_declared: bool
     name: str
@@ -31,16 +33,25 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
 class Arrivals:
     def __init__(self) -> None:
         #: By task id, the oldest first.
-        self.unreceived = dict[str, Sent]()
-        #: Both by the name of the task.
-        self.last_sent, self.last_unsent = dict[str, Sent](), dict[str, Sent]()
+        self.unreceived: dict[str, Sent] = {}
+        #: The latest calls that were sent, and the latest that could not be sent, by the name of the task.
+        self.last_sent: dict[str, Sent] = {}
+        self.last_unsent: dict[str, Sent] = {}
 
     def add(self, sent: Sent, unreceived: Iterable[str]) -> None:
-        (self.last_unsent if sent.error else self.last_sent)[sent.name] = sent
-        self.unreceived |= dict.fromkeys(() if sent.error else unreceived, sent)
+        if sent.error:
+            self.last_unsent[sent.name] = sent
+        else:
+            self.last_sent[sent.name] = sent
+            self.unreceived |= dict.fromkeys(unreceived, sent)
 
     def drop_oldest(self) -> None:
-        for rows in (self.unreceived, self.last_sent, self.last_unsent):
-            most = UNRECEIVED_MAX if rows is self.unreceived else KINDS_MAX
-            for key in list(islice(rows, max(0, len(rows) - most))):
-                del rows[key]
+        _trim(self.unreceived, UNRECEIVED_MAX)
+        _trim(self.last_sent, KINDS_MAX)
+        _trim(self.last_unsent, KINDS_MAX)
+
+
+def _trim(calls: dict[str, Sent], size_max: int) -> None:
+    excess = max(0, len(calls) - size_max)
+    for key in list(islice(calls, excess)):
+        del calls[key]

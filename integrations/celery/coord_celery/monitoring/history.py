@@ -5,7 +5,6 @@ Every client that may use the topic can publish events, so all fields are valida
 """
 
 import asyncio
-import contextlib
 import json
 import re
 import sys
@@ -29,13 +28,21 @@ from coord_core import AsyncDistributedTopic
 from coord_core.client.for_plugins import fetch_records
 
 #: How many events a new index reads, and how many tasks it keeps.  The tasks that ended first are dropped first.
-EVENTS_MAX, TASKS_MAX = 300_000, 100_000
+EVENTS_MAX = 300_000
+TASKS_MAX = 100_000
 #: Limits for each task: its deliveries and events (the first and the latest are kept), and the ids of its latest duplicates.
-_DELIVERIES_MAX, TIMELINE_MAX, _DUPLICATES_MAX = 20, 100, 20
-_WORKERS_MAX, _SENT_EVENTS_MAX = 10_000, 50_000
-_TEXT_MAX = 300
+_DELIVERIES_MAX = 20
+TIMELINE_MAX = 100
+_DUPLICATES_MAX = 20
 
-RECEIVED, STARTED = "task-received", "task-started"
+_WORKERS_MAX = 10_000
+_SENT_EVENTS_MAX = 50_000
+_TEXT_MAX = 300
+_PATH_MAX = 1_000
+_YEAR_S = 366 * 86_400.0
+
+RECEIVED = "task-received"
+STARTED = "task-started"
 #: The types of events that end a delivery.
 _END_EVENTS = frozenset(
     {"task-succeeded", "task-failed", "task-retried", "task-rejected", "task-revoked", "task-cancelled", PARKED, IGNORED}
@@ -72,6 +79,15 @@ class Event(msgspec.Struct, gc=False):
         # After a time limit, or the death of a pool process, Celery reports billiard's wrapper in place of the exception.
         if self.exception == "ExceptionWithTraceback()" and self.traceback:
             self.exception = self.traceback.rstrip('"\n').rpartition("\n")[2].removeprefix("billiard.exceptions.")
+
+    @property
+    def retries(self) -> int:
+        return self.record_id[2]
+
+    @property
+    def attempt(self) -> str:
+        """The id that all events of one delivery share."""
+        return self.record_id[3]
 
 
 class FullEvent(Event, gc=False):
@@ -120,8 +136,9 @@ class Delivery(msgspec.Struct, gc=False):
     #: The offsets of the delivery's first and last event in the topic.
     first_offset: int
     last_offset: int
-    #: When the call was published, if its publisher has said so; and when it was published or, with an ETA, due.
+    #: When the call was published, if its message has that time.
     sent: float = 0
+    #: When the task could have started: at its ETA, or else when it was published.
     due: float = 0
     started: float = 0
     #: The type of the event that has ended the delivery.
@@ -149,8 +166,9 @@ class TaskRecord(msgspec.Struct, gc=False):
     key: str = ""
     #: The beat entry that has published the task.
     entry: str = ""
-    #: For a step of a workflow: the id of the workflow's call.  For the call: the name of its last step, which has the same id.
+    #: For a step of a workflow: the id of the workflow's call.
     workflow: str = ""
+    #: For the call of a workflow: the name of its last step, which has the same id.
     last_step: str = ""
     deliveries: list[Delivery] = []
     offsets: list[int] = []
@@ -174,8 +192,10 @@ def _parse_event(payload: bytes, decode: Any) -> Any:
         return decode(payload)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         pass
-    try:  # Python writes lone surrogates and NaN, which are no valid JSON
-        return decode(json.dumps(json.loads(payload, parse_constant=lambda _: None), ensure_ascii=False).encode(errors="replace"))
+
+    try:  # Python writes lone surrogates and NaN, which are not valid JSON
+        fields = json.loads(payload, parse_constant=lambda _: None)
+        return decode(json.dumps(fields, ensure_ascii=False).encode(errors="replace"))
     except (ValueError, msgspec.MsgspecError, RecursionError):
         return None
 
@@ -192,7 +212,7 @@ class History(TopicIndex):
         self.tasks: dict[str, TaskRecord] = {}
         self.workers: dict[tuple[str, str, int], SeenWorker] = {}
         self.arrivals = Arrivals()
-        #: Update it after this index.
+        #: Fills `arrivals`.  Update it after the history, because it looks up which calls workers have received.
         self.sent_calls = _SentCalls(self)
         self.logs = Logs()
         #: When any worker last dropped events.
@@ -203,130 +223,146 @@ class History(TopicIndex):
     async def events_of(self, topic: AsyncDistributedTopic, task_id: str) -> Sequence[FullEvent]:
         """Return the events of a task that the topic still has, in the order of their times."""
         offsets = list(self.tasks[task_id].offsets) if task_id in self.tasks else []
-        events = list[FullEvent]()
-        for offset, fetched in zip(
-            offsets, await asyncio.gather(*(fetch_records(topic, each, 1) for each in offsets)), strict=True
-        ):
-            for record in fetched.records:
-                if record.offset == offset and (event := _parse_event(record.payload, _decode_full)) is not None:
-                    event.timestamp = _time_of(event, time() - (fetched.time_ms - record.time_ms) / 1000)
-                    events.append(event)
-        # Remove duplicates: a batch that was retried after a lost response is on the topic twice.
-        return sorted({(each.type, each.record_id): each for each in events}.values(), key=lambda each: each.timestamp)
+        batches = await asyncio.gather(*(fetch_records(topic, offset, 1) for offset in offsets))
+
+        # The keys remove duplicates: a batch that was retried after a lost response is on the topic twice.
+        events = {}
+        for offset, batch in zip(offsets, batches, strict=True):
+            for record in batch.records:
+                if record.offset != offset:
+                    continue
+                event = _parse_event(record.payload, _decode_full)
+                if event is None:
+                    continue
+                age_s = (batch.time_ms - record.time_ms) / 1000
+                event.timestamp = _time_of(event, published=time() - age_s)
+                events[event.type, event.record_id] = event
+        return sorted(events.values(), key=lambda event: event.timestamp)
 
     def _add_record(self, payload: bytes, offset: int, published: float) -> None:
         if (event := _parse_event(payload, _decode)) is not None:
             self.add(event, offset, published)
 
     def add(self, event: Event, offset: int, published: float) -> None:
-        kind, when = event.type, _time_of(event, published)
-        self.since = self.since or when
-        if kind == GAP:
-            self.gap = max(self.gap, when)
-            for worker in self.workers.values():
-                if worker.name == event.hostname:
-                    worker.gap = when
-        elif kind in ("worker-online", "worker-offline"):
-            self._update_worker(event, published).status = kind
+        when = _time_of(event, published)
+        if not self.since:
+            self.since = when
+
+        if event.type == GAP:
+            self._add_gap(event.hostname, when)
+        elif event.type in ("worker-online", "worker-offline"):
+            worker = self._update_worker(event, published)
+            worker.status = event.type
         elif not 0 < len(event.uuid) <= _TEXT_MAX:
             return
-        elif kind == DUPLICATE:
+        elif event.type == DUPLICATE:
             record = self._update_task_record(event, offset)
-            record.duplicates, record.last_duplicate = record.duplicates + min(max(0, event.count), 2**31), when
-        elif kind in _END_EVENTS or kind in (RECEIVED, STARTED):
+            record.duplicates += min(max(0, event.count), 2**31)
+            record.last_duplicate = when
+        elif event.type in _END_EVENTS or event.type in (RECEIVED, STARTED):
             record = self._update_task_record(event, offset)
-            self._apply_event(record, self._get_or_add_delivery(record, event, when, published), event, when)
+            delivery = self._get_or_add_delivery(record, event, when, published)
+            self._apply_event(record, delivery, event, when)
             self.arrivals.unreceived.pop(record.id, None)
 
+    def _add_gap(self, worker_name: str, when: float) -> None:
+        """Record that a worker has dropped events."""
+        self.gap = max(self.gap, when)
+        for worker in self.workers.values():
+            if worker.name == worker_name:
+                worker.gap = when
+
     def _update_worker(self, event: Event, published: float) -> SeenWorker:
-        place = event.worker_id[:_TEXT_MAX], event.hostname[:_TEXT_MAX], 0 if event.worker_id else event.pid
-        worker = self.workers.get(place)
+        worker_id = event.worker_id[:_TEXT_MAX]
+        name = event.hostname[:_TEXT_MAX]
+        pid = 0 if worker_id else event.pid  # only workers without an id are told apart by their pids
+        key = (worker_id, name, pid)
+
+        worker = self.workers.get(key)
         if worker is None:
-            worker = self.workers[place] = SeenWorker(place[1], place[0], event.pid)
+            worker = self.workers[key] = SeenWorker(name, worker_id, event.pid)
         worker.last = published
         worker.pid = worker.pid or event.pid
         return worker
 
     def _update_task_record(self, event: Event, offset: int) -> TaskRecord:
-        record = self.tasks.pop(event.uuid) if event.uuid in self.tasks else TaskRecord(event.uuid)
+        record = self.tasks.pop(event.uuid, None)  # inserted again, to move it to the end
+        if record is None:
+            record = TaskRecord(event.uuid)
         self.tasks[event.uuid] = record
+
         record.ended = None
-        if event.name and record.name == WORKFLOW_TASK != event.name:
-            record.last_step = event.name[:_TEXT_MAX]
-        elif event.name:
-            # The events of the last step may have been recorded first.
-            record.last_step = record.last_step or (record.name if event.name == WORKFLOW_TASK != record.name else "")
-            record.name = sys.intern(event.name[:_TEXT_MAX])
-        elif not record.name and (unknown := _NOT_REGISTERED.fullmatch(event.exception or "")):
-            record.name = unknown[1][:_TEXT_MAX]
+        _update_name(record, event)
         # "*" is the key of a task whose calls all share one key.  A workflow keeps the path of its lock.
-        if event.coord.key not in ("", "*") and (record.name != WORKFLOW_TASK or event.name == WORKFLOW_TASK):
+        if event.coord.key not in ("", "*") and _describes_call(record, event):
             record.key = event.coord.key[:_TEXT_MAX]
+
         record.offsets.append(offset)
         if len(record.offsets) > TIMELINE_MAX:
             del record.offsets[TIMELINE_MAX // 2]
         return record
 
     def _get_or_add_delivery(self, record: TaskRecord, event: Event, when: float, published: float) -> Delivery:
-        worker, (_, _, retries, attempt) = self._update_worker(event, published), event.record_id
-        for delivery in reversed(record.deliveries):
-            if delivery.attempt == attempt[:_TEXT_MAX] and delivery.worker is worker:
+        worker = self._update_worker(event, published)
+        attempt = event.attempt[:_TEXT_MAX]
+        deliveries = record.deliveries
+        for delivery in reversed(deliveries):
+            if delivery.attempt == attempt and delivery.worker is worker:
                 return delivery
-        record.deliveries.append(Delivery(attempt[:_TEXT_MAX], retries, worker, when, when, record.offsets[-1], 0))
-        if len(record.deliveries) > _DELIVERIES_MAX:
-            del record.deliveries[next((at for at, each in enumerate(record.deliveries) if at and each.end), 1)]
-        return record.deliveries[-1]
+
+        delivery = Delivery(attempt, event.retries, worker, first=when, last=when, first_offset=record.offsets[-1], last_offset=0)
+        deliveries.append(delivery)
+        if len(deliveries) > _DELIVERIES_MAX:
+            # Keep the first delivery.  Of the others, drop the oldest that has ended, or else the oldest.
+            ended = (index for index in range(1, len(deliveries)) if deliveries[index].end)
+            del deliveries[next(ended, 1)]
+        return delivery
 
     def _apply_event(self, record: TaskRecord, delivery: Delivery, event: Event, when: float) -> None:
-        details = event.coord
         if delivery.end:  # ignore events after the end, such as `task-rejected` after `task-failed`
             return
-        delivery.last, delivery.last_offset = when, record.offsets[-1]
+
+        delivery.last = when
+        delivery.last_offset = record.offsets[-1]
         if event.type == RECEIVED:
-            arguments = " ".join(str(each) for each in (event.args, event.kwargs) if each not in (None, "", "()", "[]", "{}"))
-            if record.name != WORKFLOW_TASK or event.name == WORKFLOW_TASK:
-                record.arguments, record.entry = arguments[:_TEXT_MAX], details.entry[:_TEXT_MAX]
-            record.workflow = details.workflow[:_TEXT_MAX] if details.workflow != record.id else ""
-            delivery.acks_late, delivery.locks = details.acks_late, details.locks
-            delivery.redelivered, delivery.rate_limit = details.redelivered, details.rate_limit[:_TEXT_MAX]
-            delivery.sent, delivery.endless_debounce = (
-                details.sent if 0 < details.sent < SECONDS_MAX else 0,
-                details.endless_debounce,
-            )
-            delivery.due = max(details.sent if 0 < details.sent < when else when, _eta_of(event))
+            _apply_received(record, delivery, event, when)
         elif event.type == STARTED:
-            delivery.started, delivery.process = when, details.process
+            delivery.started = when
+            delivery.process = event.coord.process
         else:
-            delivery.end, delivery.details = sys.intern(event.type), _truncate_details(details)
-            delivery.exception, delivery.flag = (event.exception or "")[:_TEXT_MAX], bool(event.requeue or event.expired)
-            delivery.runtime = event.runtime if event.runtime is not None and 0 <= event.runtime < _YEAR_S else None
-            self._count_duplicate(record, delivery)
+            _apply_end(delivery, event)
+            if _is_duplicate(delivery):
+                self._count_duplicate(record, delivery)
 
     def _count_duplicate(self, record: TaskRecord, delivery: Delivery) -> None:
         """Count a message that was not run as a duplicate of the task that did its work."""
-        details = delivery.details
-        is_served = delivery.end in ("task-succeeded", IGNORED) or not details.waits_for
-        if not (details.not_run and details.other and is_served) or details.comes_again:
-            return
-        if details.waits_for and not details.waits_for.endswith("/lock"):
-            return  # The task was skipped because a concurrency limit was reached, so it is not a duplicate of the other task.
-        other = self.tasks.get(details.other)
-        if other is None:
-            other = self.tasks[details.other] = TaskRecord(details.other, record.name, key=record.key)
-        other.duplicates, other.last_duplicate, other.ended = other.duplicates + 1, delivery.last, None
-        if other is not record:
-            other.duplicate_ids = (*other.duplicate_ids, record.id)[-_DUPLICATES_MAX:]
+        original_id = delivery.details.other
+        original = self.tasks.get(original_id)
+        if original is None:
+            original = self.tasks[original_id] = TaskRecord(original_id, record.name, key=record.key)
+
+        original.duplicates += 1
+        original.last_duplicate = delivery.last
+        original.ended = None
+        if original is not record:
+            original.duplicate_ids = (*original.duplicate_ids, record.id)[-_DUPLICATES_MAX:]
 
     def _drop_oldest(self) -> None:
         self.arrivals.drop_oldest()
         if len(self.workers) > _WORKERS_MAX:
-            self.workers = dict(sorted(self.workers.items(), key=lambda item: item[1].last)[-_WORKERS_MAX // 2 :])
-        if (excess := len(self.tasks) - TASKS_MAX) <= 0:
+            oldest_first = sorted(self.workers.items(), key=lambda item: item[1].last)
+            self.workers = dict(oldest_first[-_WORKERS_MAX // 2 :])
+
+        excess = len(self.tasks) - TASKS_MAX
+        if excess <= 0:
             return
-        ended = (record for record in self.tasks.values() if all(each.end for each in record.deliveries[-1:]))
+        ended = (record for record in self.tasks.values() if not record.deliveries or record.deliveries[-1].end)
         for record in list(islice(ended, excess)):
             del self.tasks[record.id]
-            self.since = max([self.since, *(each.last for each in record.deliveries)])
+            for delivery in record.deliveries:
+                self.since = max(self.since, delivery.last)
+
+        # If too few tasks have ended, drop the oldest of the others.
         for task_id in list(islice(self.tasks, len(self.tasks) - TASKS_MAX)):
             del self.tasks[task_id]
 
@@ -336,39 +372,133 @@ class _SentCalls(TopicIndex):
 
     def __init__(self, history: History) -> None:
         super().__init__(_SENT_EVENTS_MAX)
-        self._history, self._arrivals = history, history.arrivals
+        self._history = history
+        self._arrivals = history.arrivals
 
     def _add_record(self, payload: bytes, offset: int, published: float) -> None:
-        if (event := _parse_event(payload, _decode_sent)) is None:
+        event = _parse_event(payload, _decode_sent)
+        if event is None:
             return
-        texts = event.name, event.queue, event.project, event.caller, event.hostname, event.error
-        sent = Sent(_time_of(event, published), published, event.is_declared, *[(text or "")[:_TEXT_MAX] for text in texts])
-        ids = event.uuids if sent.at > self._history.since else ()  # a worker's events from before that may be missing
-        tasks = self._history.tasks
-        self._arrivals.add(sent, (id[:_TEXT_MAX] for id in ids if not (id in tasks and tasks[id].deliveries)))
+
+        name = event.name or ""
+        sent = Sent(
+            _time_of(event, published),
+            published,
+            event.is_declared,
+            name[:_TEXT_MAX],
+            event.queue[:_TEXT_MAX],
+            event.project[:_TEXT_MAX],
+            event.caller[:_TEXT_MAX],
+            event.hostname[:_TEXT_MAX],
+            event.error[:_TEXT_MAX],
+        )
+
+        unreceived = []
+        if sent.at > self._history.since:  # for an earlier call, the worker's events may be missing
+            for task_id in event.uuids:
+                record = self._history.tasks.get(task_id)
+                if record is None or not record.deliveries:
+                    unreceived.append(task_id[:_TEXT_MAX])
+        self._arrivals.add(sent, unreceived)
 
     def _drop_oldest(self) -> None:
         self._arrivals.drop_oldest()
 
 
-_YEAR_S = 366 * 86_400.0
+def _update_name(record: TaskRecord, event: Event) -> None:
+    if not event.name:
+        if not record.name:
+            record.name = _unregistered_name(event)
+        return
+
+    if not _describes_call(record, event):
+        record.last_step = event.name[:_TEXT_MAX]
+        return
+
+    if event.name == WORKFLOW_TASK and record.name != WORKFLOW_TASK:
+        # The events of the last step may have been recorded first.
+        record.last_step = record.last_step or record.name
+    record.name = sys.intern(event.name[:_TEXT_MAX])
+
+
+def _unregistered_name(event: Event) -> str:
+    match = _NOT_REGISTERED.fullmatch(event.exception or "")
+    if match is None:
+        return ""
+    return match[1][:_TEXT_MAX]
+
+
+def _describes_call(record: TaskRecord, event: Event) -> bool:
+    """Whether the event is certainly about the call itself, and not about a workflow's last step, which has the same id."""
+    return record.name != WORKFLOW_TASK or event.name == WORKFLOW_TASK
+
+
+def _apply_received(record: TaskRecord, delivery: Delivery, event: Event, when: float) -> None:
+    details = event.coord
+    if _describes_call(record, event):
+        arguments = [str(part) for part in (event.args, event.kwargs) if part not in (None, "", "()", "[]", "{}")]
+        record.arguments = " ".join(arguments)[:_TEXT_MAX]
+        record.entry = details.entry[:_TEXT_MAX]
+    record.workflow = details.workflow[:_TEXT_MAX] if details.workflow != record.id else ""
+
+    delivery.acks_late = details.acks_late
+    delivery.locks = details.locks
+    delivery.redelivered = details.redelivered
+    delivery.rate_limit = details.rate_limit[:_TEXT_MAX]
+    delivery.endless_debounce = details.endless_debounce
+    delivery.sent = details.sent if 0 < details.sent < SECONDS_MAX else 0
+
+    called_at = details.sent if 0 < details.sent < when else when
+    delivery.due = max(called_at, _eta_of(event))
+
+
+def _apply_end(delivery: Delivery, event: Event) -> None:
+    delivery.end = sys.intern(event.type)
+    delivery.details = _truncate_details(event.coord)
+    delivery.exception = (event.exception or "")[:_TEXT_MAX]
+    delivery.flag = bool(event.requeue or event.expired)
+    if event.runtime is not None and 0 <= event.runtime < _YEAR_S:
+        delivery.runtime = event.runtime
+
+
+def _is_duplicate(delivery: Delivery) -> bool:
+    """Whether the message was not run because the task `details.other` does its work."""
+    details = delivery.details
+    if not details.not_run or details.comes_again:
+        return False
+    if not details.other:
+        return False
+    if not details.waits_for:
+        return True
+    # A task that was skipped at a concurrency limit, and not at its lock, is no duplicate of the holder.
+    return details.waits_for.endswith("/lock") and delivery.end in ("task-succeeded", IGNORED)
 
 
 def _time_of(event: Event, published: float) -> float:
     """Return the worker's time of the event, if that is plausible.  The event may have waited in its buffer."""
-    return event.timestamp if published - _YEAR_S < event.timestamp < published else published
+    if published - _YEAR_S < event.timestamp < published:
+        return event.timestamp
+    return published
 
 
 def _eta_of(event: Event) -> float:
-    with contextlib.suppress(ValueError, OverflowError, OSError):
-        if event.eta:
-            return min(datetime.fromisoformat(event.eta).timestamp(), time() + 100 * _YEAR_S)
-    return 0
+    if not event.eta:
+        return 0
+    try:
+        eta = datetime.fromisoformat(event.eta).timestamp()
+    except (ValueError, OverflowError, OSError):
+        return 0
+    return min(eta, time() + 100 * _YEAR_S)
 
 
 def _truncate_details(details: Details) -> Details:
-    """Return what the index keeps of the details of an end."""
+    """Return the details that the index keeps of a delivery's last event."""
     if not details.not_run:
         return _NO_DETAILS
-    texts = details.waits_for[:1_000], details.other[:_TEXT_MAX], details.reason[:_TEXT_MAX]
-    return Details(not_run=True, comes_again=details.comes_again, waits_for=texts[0], other=texts[1], reason=texts[2])
+    return Details(
+        not_run=True,
+        comes_again=details.comes_again,
+        waits_for=details.waits_for[:_PATH_MAX],
+        other=details.other[:_TEXT_MAX],
+        reason=details.reason[:_TEXT_MAX],
+    )

@@ -20,7 +20,7 @@ from coord_celery.monitoring.problem import Problem, plural
 from coord_celery.monitoring.problems import problems_of
 from coord_celery.monitoring.projects import Projects
 from coord_celery.monitoring.schedules import read_schedules
-from coord_celery.monitoring.snapshot import READ_MAX, take_snapshot
+from coord_celery.monitoring.snapshot import READ_MAX, Snapshot, take_snapshot
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import Summary, grouped
 from coord_celery.monitoring.task_info import State, TaskInfo
@@ -45,7 +45,10 @@ class Overview:
     @cached_property
     def tasks(self) -> Sequence[TaskInfo]:
         """All tasks, those with the latest change of state first."""
-        return sorted((task for each in self.namespaces for task in each.tasks), key=attrgetter("since"), reverse=True)
+        tasks = []
+        for namespace in self.namespaces:
+            tasks += namespace.tasks
+        return sorted(tasks, key=attrgetter("since"), reverse=True)
 
     @cached_property
     def by_name(self) -> Mapping[tuple[str, str], Sequence[TaskInfo]]:
@@ -67,12 +70,12 @@ class Overview:
     @cached_property
     def reported_ends(self) -> Mapping[tuple[str, str], Mapping[str, int]]:
         """For each kind in a namespace without events: how many successes and failures workers have reported in all."""
-        with_events = {each.path for each in self.namespaces if each.histories or each.loading}
-        return {
-            (namespace, name): {state: runs.counts.get(state, 0) for state in (State.SUCCEEDED, State.FAILED)}
-            for (namespace, name), runs in self.runs.items()
-            if namespace not in with_events
-        }
+        with_events = {namespace.path for namespace in self.namespaces if namespace.histories or namespace.loading}
+        ends: dict[tuple[str, str], Mapping[str, int]] = {}
+        for (path, name), runs in self.runs.items():
+            if path not in with_events:
+                ends[path, name] = {state: runs.counts.get(state, 0) for state in (State.SUCCEEDED, State.FAILED)}
+        return ends
 
     @cached_property
     def by_id(self) -> Mapping[tuple[str, str], TaskInfo]:
@@ -82,19 +85,23 @@ class Overview:
     @property
     def since(self) -> float | None:
         """The time from which on the overview has all tasks that have ended; None if there are no events."""
-        return min(
-            (history.since for each in self.namespaces for history in each.histories.values() if history.since), default=None
-        )
+        starts = []
+        for namespace in self.namespaces:
+            starts += [history.since for history in namespace.histories.values() if history.since]
+        return min(starts, default=None)
 
     @property
     def loaded(self) -> float:
         """The fraction of the events that has been read."""
-        return min((part for each in self.namespaces for part in each.loading.values()), default=1.0)
+        fractions: list[float] = []
+        for namespace in self.namespaces:
+            fractions += namespace.loading.values()
+        return min(fractions, default=1.0)
 
     @property
     def unnamed(self) -> int:
         """How many more tasks wait, whose ids are not known."""
-        return sum(sum(each.unnamed.values()) for each in self.namespaces)
+        return sum(sum(namespace.unnamed.values()) for namespace in self.namespaces)
 
     @cached_property
     def summaries(self) -> Mapping[tuple[str, str], Summary]:
@@ -104,46 +111,72 @@ class Overview:
     @cached_property
     def runs(self) -> Mapping[tuple[str, str], Runs]:
         """The last outcomes of each kind of task, by namespace and name."""
-        return {(each.path, name): runs for each in self.namespaces for name, runs in each.snapshot.runs_by_kind.items()}
+        runs_by_kind = {}
+        for namespace in self.namespaces:
+            for name, runs in namespace.snapshot.runs_by_kind.items():
+                runs_by_kind[namespace.path, name] = runs
+        return runs_by_kind
 
     @cached_property
     def queues(self) -> Sequence[tuple[Namespace, App, Queue]]:
         """All queues, those without a worker and the longest first."""
-        rows = ((each, app, queue) for each in self.namespaces for app in each.apps for queue in app.queues)
-        return sorted(rows, key=lambda row: (row[2].has_worker, -row[2].report.messages if row[2].report else 0, row[2].name))
+
+        def rank(row: tuple[Namespace, App, Queue]) -> tuple[bool, int, str]:
+            _, _, queue = row
+            length = queue.report.messages if queue.report else 0
+            return queue.has_worker, -length, queue.name
+
+        rows = []
+        for namespace in self.namespaces:
+            for app in namespace.apps:
+                rows += [(namespace, app, queue) for queue in app.queues]
+        return sorted(rows, key=rank)
 
     @cached_property
     def limits(self) -> Sequence[tuple[Namespace, LimitState]]:
         """All limits that tasks declare, those that are paused and those with the most waiting tasks first."""
-        rows = ((each, limit) for each in self.namespaces for limit in each.limits if limit.info.path)
+        rows = []
+        for namespace in self.namespaces:
+            rows += [(namespace, limit) for limit in namespace.limits if limit.info.path]
         return sorted(rows, key=lambda row: (not row[1].paused, -row[1].waiting))
 
     @property
     def checked(self) -> str:
         """What was checked, such as "2 workers, 1 queue and 3 periodic tasks"."""
-        apps = [app for each in self.namespaces for app in each.apps]
-        entries = [state for each in self.namespaces for states in each.entries.values() for state in states]
+        worker_count = 0
+        measured_queues = []
+        active_entries = []
+        for namespace in self.namespaces:
+            for app in namespace.apps:
+                worker_count += len(app.workers)
+                measured_queues += [queue for queue in app.queues if queue.report is not None]
+            for states in namespace.entries.values():
+                active_entries += [state for state in states if not state.entry.inactive]
+
         parts = [
-            plural(sum(len(app.workers) for app in apps), "worker", "workers"),
-            plural(sum(queue.report is not None for app in apps for queue in app.queues), "queue", "queues"),
+            plural(worker_count, "worker", "workers"),
+            plural(len(measured_queues), "queue", "queues"),
             plural(len(self.by_name.keys() | self.runs.keys()), "kind of task", "kinds of tasks"),
         ]
-        if active := sum(not state.entry.inactive for state in entries):
-            parts.append(plural(active, "periodic task", "periodic tasks"))
+        if active_entries:
+            parts.append(plural(len(active_entries), "periodic task", "periodic tasks"))
         return f"{', '.join(parts[:-1])} and {parts[-1]}"
 
     @property
     def unchecked(self) -> str:
         """What could not be checked, although the apps may have it."""
         has_other_beat = any(runs.other_beat > time.time() - RECENT_S for runs in self.runs.values())
-        all_have_a_beat = all(any(schedule.leader for schedule in each.schedules) for each in self.namespaces)
+        all_have_a_beat = all(any(schedule.leader for schedule in namespace.schedules) for namespace in self.namespaces)
         if all_have_a_beat and not has_other_beat:
             return ""
         return "periodic tasks that coord's beat does not publish"
 
     @cached_property
     def changes(self) -> Sequence[Change]:
-        return [change for each in self.namespaces for change in changes_of(each)]
+        changes: list[Change] = []
+        for namespace in self.namespaces:
+            changes += changes_of(namespace)
+        return changes
 
     @cached_property
     def problems(self) -> Sequence[Problem]:
@@ -158,8 +191,15 @@ def matching(tasks: Sequence[TaskInfo], text: str, mask: Callable[[str], str] = 
     words = text.casefold().split()
     if not words:
         return tasks
-    texts = ((task, _text_of(task, mask(task.key) if task.key else "")) for task in tasks)
-    return [task for task, own in texts if words[0] in own and all(word in own for word in words)]
+
+    matches = []
+    for task in tasks:
+        key = mask(task.key) if task.key else ""
+        task_text = _text_of(task, key)
+        # Most tasks lack the first word, and testing it alone is faster than `all`.
+        if words[0] in task_text and all(word in task_text for word in words):
+            matches.append(task)
+    return matches
 
 
 def _text_of(task: TaskInfo, key: str) -> str:
@@ -184,59 +224,87 @@ class Monitor:
         `timeout`: how many seconds to wait for a history with many new events.  The next call finds more of it.
         """
         namespaces = await asyncio.gather(*(self._read_namespace(client, path, projects, timeout) for path in projects.namespaces))
-        is_cut = projects.is_cut or any(each.snapshot.is_cut for each in namespaces)
-        return Overview([each for each in namespaces if not each.is_empty], is_cut)
+        is_cut = projects.is_cut or any(namespace.snapshot.is_cut for namespace in namespaces)
+        return Overview([namespace for namespace in namespaces if not namespace.is_empty], is_cut)
 
     async def _read_namespace(self, client: AsyncClient, path: str, projects: Projects, timeout: float | None) -> Namespace:
         snapshot, schedules = await asyncio.gather(take_snapshot(client, path), read_schedules(client, f"{path}/celery/beat/"))
-        for other in (other for other in projects.schedules if _namespace_of(other, projects) == path):
-            schedules += [each for each in await read_schedules(client, other) if each.path == other and each.entries]
+        for schedule_path in projects.schedules:
+            if _namespace_of(schedule_path, projects) == path:
+                candidates = await read_schedules(client, schedule_path)
+                schedules += [schedule for schedule in candidates if schedule.path == schedule_path and schedule.entries]
         snapshot.reports |= self._reports
-        found, base = Namespace(snapshot, schedules, apps=apps_of(snapshot)), client.namespace
-        topics = {topic for topic in projects.topics if _namespace_of(topic, projects) == path}
-        topics |= {path + each.info.events_topic for each in snapshot.workers if each.info is not None and each.info.events_topic}
-        # Keep the topics of workers that have exited.  A topic that a visitor has only typed into a URL has no workers, and is not
-        # kept.
-        known = (place for place, history in self._histories.items() if history.workers)
-        topics |= {topic.removeprefix(base) for namespace, topic in known if namespace == base + path} & projects.all_topics
-        for topic in sorted(topics):
+        namespace = Namespace(snapshot, schedules, apps=apps_of(snapshot))
+
+        for topic in self._events_topics(client, snapshot, projects):
             with contextlib.suppress(errors.PermissionDenied, errors.WrongType, errors.InvalidRequest):
-                await self._read_topic(client, topic, found, timeout)
-        found.add_tasks()
-        found.add_workflows(await read_holders(client, path, found.locks_of_workflows))
-        found.limits = await read_limits(client, snapshot, [(gate, number) for gate, number, _ in found.waiting_by_gate()])
+                await self._read_topic(client, topic, namespace, timeout)
+
+        namespace.add_tasks()
+        namespace.add_workflows(await read_holders(client, path, namespace.locks_of_workflows))
+        waiting = [(gate, count) for gate, count, _ in namespace.waiting_by_gate()]
+        namespace.limits = await read_limits(client, snapshot, waiting)
+
         if has_open_workflow(snapshot):
             holders = await _read_all_holders(client, path)
-            found.schedules = [replace(each, lock_holders=holders) for each in schedules]
+            namespace.schedules = [replace(schedule, lock_holders=holders) for schedule in schedules]
         if schedules:
-            await asyncio.to_thread(found.add_entries)  # as in `read_schedules`
-        return found
+            await asyncio.to_thread(namespace.add_entries)  # thousands of entries would block the event loop
+        return namespace
 
-    async def _read_topic(self, client: AsyncClient, path: str, found: Namespace, timeout: float | None) -> None:
-        topic, place = client.topic(path), (client.namespace + found.path, client.namespace + path)
-        if (status := await topic.info()) is None:
-            self._histories.pop(place, None)
+    def _events_topics(self, client: AsyncClient, snapshot: Snapshot, projects: Projects) -> list[str]:
+        """Return the paths of the topics that have the events of the snapshot's namespace."""
+        namespace = snapshot.namespace
+        topics = {topic for topic in projects.topics if _namespace_of(topic, projects) == namespace}
+        for worker in snapshot.workers:
+            if worker.info is not None and worker.info.events_topic:
+                topics.add(namespace + worker.info.events_topic)
+
+        # Keep the topics of workers that have exited.  A topic that a visitor has only typed into a URL has no workers, and is not
+        # kept.
+        for (full_namespace, full_topic), history in self._histories.items():
+            if full_namespace != client.namespace + namespace:
+                continue
+            topic = full_topic.removeprefix(client.namespace)
+            if history.workers and topic in projects.all_topics:
+                topics.add(topic)
+        return sorted(topics)
+
+    async def _read_topic(self, client: AsyncClient, path: str, namespace: Namespace, timeout: float | None) -> None:
+        topic = client.topic(path)
+        cache_key = (client.namespace + namespace.path, client.namespace + path)
+        status = await topic.info()
+        if status is None:
+            self._histories.pop(cache_key, None)
             return
-        history = self._histories.setdefault(place, History())
-        self._histories.move_to_end(place)
+
+        history = self._histories.setdefault(cache_key, History())
+        self._histories.move_to_end(cache_key)
         if len(self._histories) > HISTORIES_MAX:
             self._histories.popitem(last=False)
+
         for group in status.groups:
-            oldest = await topic.read(status.end - group.lag, 1) if group.lag else ()
-            found.handlers.append(Handlers(path, group, oldest[0].published_at.timestamp() if oldest else None))
-        part = await history.update(topic, timeout)
-        below = {each.path for each in await client.topics(f"{path}/")}
+            unhandled = await topic.read(status.end - group.lag, 1) if group.lag else ()
+            behind_since = unhandled[0].published_at.timestamp() if unhandled else None
+            namespace.handlers.append(Handlers(path, group, behind_since))
+
+        fraction_read = await history.update(topic, timeout)
+        subtopics = {subtopic.path for subtopic in await client.topics(f"{path}/")}
         for index, suffix in ((history.sent_calls, SENT_TOPIC), (history.logs, LOGS_TOPIC)):
-            if part == 1 and path + suffix in below:
-                part = await index.update(client.topic(path + suffix), timeout)
-        if part < 1:
-            found.loading[path] = part
+            if fraction_read == 1 and path + suffix in subtopics:
+                fraction_read = await index.update(client.topic(path + suffix), timeout)
+
+        if fraction_read < 1:
+            namespace.loading[path] = fraction_read
         else:
-            found.histories[path] = history
+            namespace.histories[path] = history
 
 
 async def _read_all_holders(client: AsyncClient, namespace: str) -> set[str] | None:
-    """Return the labels of all holders of locks; None if there are too many.  Only events have the path of a workflow's lock."""
+    """Return the labels of all holders of locks; None if there are too many.
+
+    It lists all locks because the path of a workflow's lock is known only from events.
+    """
     listing = await client.list_locks(f"{namespace}/", limit=READ_MAX, kinds=("lock",))
     if listing.next is not None:
         return None
@@ -244,4 +312,4 @@ async def _read_all_holders(client: AsyncClient, namespace: str) -> set[str] | N
 
 
 def _namespace_of(path: str, projects: Projects) -> str:
-    return max((each for each in projects.namespaces if path.startswith(f"{each}/")), key=len, default="")
+    return max((namespace for namespace in projects.namespaces if path.startswith(f"{namespace}/")), key=len, default="")

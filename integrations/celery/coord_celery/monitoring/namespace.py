@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
@@ -59,40 +59,70 @@ class Namespace:
 
     @property
     def is_empty(self) -> bool:
-        found = self.snapshot
-        return not (self.tasks or self.schedules or self.histories or self.loading or self.apps or found.lots)
+        if self.apps or self.schedules:
+            return False
+        if self.histories or self.loading:
+            return False
+        return not self.tasks and not self.snapshot.lots
 
     def describe_caller(self, name: str) -> str:
-        """Return " by …" for what has last called a kind of task; "" if that is not known."""
+        """Return " by …" with the latest caller of a kind of task; "" if that is not known."""
         for history in self.histories.values():
             if sent := history.arrivals.last_sent.get(name):
                 return f" by {sent.origin}"
         return ""
 
+    def shared_limit_at(self, path: str) -> LimitState | None:
+        for limit in self.limits:
+            if limit.info.is_shared and self.path + limit.info.path == path:
+                return limit
+        return None
+
     def record_of(self, task_id: str) -> TaskRecord | None:
-        return next((history.tasks[task_id] for history in self.histories.values() if task_id in history.tasks), None)
+        for history in self.histories.values():
+            if task_id in history.tasks:
+                return history.tasks[task_id]
+        return None
 
     def records_since(self, when: float) -> Iterator[TaskRecord]:
         """Yield the tasks whose latest delivery has had an event since then."""
         for history in self.histories.values():
-            yield from (record for record in history.tasks.values() if record.deliveries and record.deliveries[-1].last > when)
+            for record in history.tasks.values():
+                if record.deliveries and record.deliveries[-1].last > when:
+                    yield record
 
     def add_tasks(self) -> None:
-        """Find the states of the tasks, when the histories are read."""
-        snapshot, records = self.snapshot, dict[str, TaskRecord]()
+        """Find the states of the tasks.  Call it after the histories are read."""
+        records: dict[str, TaskRecord] = {}
         for history in self.histories.values():
             records |= history.tasks
-        parked = snapshot.parked_by_id(records)
-        self.tasks = list(tasks_of(snapshot, records, parked))
-        in_lot = (State.WAITING, State.REVOKED)  # a revoked task stays in the queue of waiting tasks until it reaches the front
-        named = Counter(task.path for task in self.tasks if task.state in in_lot and task.id not in parked)
-        self.unnamed = {path: gate.unnamed - named[path] for path, gate in snapshot.gates.items() if gate.unnamed > named[path]}
+
+        parked = self.snapshot.parked_by_id(records)
+        self.tasks = list(tasks_of(self.snapshot, records, parked))
+        self.unnamed = self._count_unnamed(parked)
         self.steps = grouped((task for task in self.tasks if task.workflow), attrgetter("workflow"))
-        liveness, recent = Liveness(snapshot), time.time() - RECENT_S
-        seen = (worker for history in self.histories.values() for worker in history.workers.values())
-        self.former_workers = sorted(
-            (each for each in seen if each.last > recent and not liveness.is_alive(each)), key=lambda each: -each.last
-        )
+        self.former_workers = self._find_former_workers()
+
+    def _count_unnamed(self, parked_ids: Collection[str]) -> dict[str, int]:
+        """Count the waiting tasks of each gate whose ids were not read, and are not known from events or reservations."""
+        waiting_states = (State.WAITING, State.REVOKED)  # a revoked task stays in its queue until it reaches the front
+        identified = Counter(task.path for task in self.tasks if task.state in waiting_states and task.id not in parked_ids)
+
+        unnamed = {}
+        for path, gate in self.snapshot.gates.items():
+            if gate.unnamed > identified[path]:
+                unnamed[path] = gate.unnamed - identified[path]
+        return unnamed
+
+    def _find_former_workers(self) -> list[SeenWorker]:
+        liveness = Liveness(self.snapshot)
+        cutoff = time.time() - RECENT_S
+        workers = []
+        for history in self.histories.values():
+            for worker in history.workers.values():
+                if worker.last > cutoff and not liveness.is_alive(worker):
+                    workers.append(worker)
+        return sorted(workers, key=lambda worker: -worker.last)
 
     def add_entries(self) -> None:
         self.entries = {schedule.path: entry_states(schedule, self.snapshot) for schedule in self.schedules}
@@ -106,20 +136,33 @@ class Namespace:
         return call.id in self.steps and any(step.state in (State.RUNNING, *PENDING) for step in self.steps[call.id])
 
     def add_workflows(self, holders: Mapping[str, str]) -> None:
-        """Give the calls of workflows their true states.  `holders`: the call that has each lock."""
-        for place, task in enumerate(self.tasks):
-            if task.name != WORKFLOW_TASK or not (is_open(task) or task.id in self.steps):
+        """Give each workflow's call the state of the whole workflow.  `holders`: the id of the call that holds each lock."""
+        for index, task in enumerate(self.tasks):
+            if task.name != WORKFLOW_TASK:
                 continue
-            record = self.record_of(task.id)
-            if is_open(task) or (task.state is State.SUCCEEDED and record is not None and not record.last_step):
-                self.tasks[place] = as_one_run(task, self.steps.get(task.id, ()), holders, self.snapshot)
+            if is_open(task) or self._has_returned_early(task):
+                self.tasks[index] = as_one_run(task, self.steps.get(task.id, ()), holders, self.snapshot)
+
+    def _has_returned_early(self, call: TaskInfo) -> bool:
+        """Whether the success of a workflow's call is that of the task that started the steps, and not that of the last step."""
+        if call.state is not State.SUCCEEDED or call.id not in self.steps:
+            return False
+        record = self.record_of(call.id)
+        return record is not None and not record.last_step
 
     def waiting_by_gate(self) -> Sequence[tuple[Gate, int, Sequence[TaskInfo]]]:
-        """Return the queues, the longest first: a lock or limit, how many tasks wait, and the known ones, the oldest first."""
-        waiting = sorted((task for task in self.tasks if task.state is State.WAITING and task.path), key=attrgetter("since"))
-        groups = {path: list[TaskInfo]() for path in self.unnamed} | grouped(waiting, attrgetter("path"))
-        gates = [
-            (self.snapshot.gates.get(path) or Gate(path), len(tasks) + self.unnamed.get(path, 0), tasks)
-            for path, tasks in groups.items()
-        ]
-        return sorted(gates, key=lambda each: (-each[1], each[0].path))
+        """Return the queues of waiting tasks, the longest first.
+
+        Each has its lock or limit, the number of its tasks, and the tasks whose ids are known, the oldest first.
+        """
+        waiting = [task for task in self.tasks if task.state is State.WAITING and task.path]
+        waiting.sort(key=attrgetter("since"))
+        tasks_by_path: dict[str, list[TaskInfo]] = {path: [] for path in self.unnamed}
+        tasks_by_path |= grouped(waiting, attrgetter("path"))
+
+        queues = []
+        for path, tasks in tasks_by_path.items():
+            gate = self.snapshot.gates.get(path) or Gate(path)
+            count = len(tasks) + self.unnamed.get(path, 0)
+            queues.append((gate, count, tasks))
+        return sorted(queues, key=lambda queue: (-queue[1], queue[0].path))

@@ -15,7 +15,8 @@ NAMESPACES_MAX = 50
 EVENTS_TOPIC = "/celery/events"
 
 #: Values are listed in at most `_PAGES_MAX` pages.  After a page, the listing skips the rest of the namespace in which it ended.
-_PAGES_MAX, _PAGE_ROWS = 2 * NAMESPACES_MAX, 500
+_PAGES_MAX = 2 * NAMESPACES_MAX
+_PAGE_ROWS = 500
 _LISTED_MAX = 10_000
 
 _PLUGIN_PATH = re.compile(
@@ -42,36 +43,76 @@ class Projects:
 
 async def find_projects(client: AsyncClient) -> Projects:
     """Return the namespaces that have a worker, a waiting or queued task, a schedule or events."""
-    others, values, topics = await asyncio.gather(
+    lots_and_groups, values, topics = await asyncio.gather(
         client.list_locks("/", limit=_LISTED_MAX, kinds=("parking", "group")),
         _sample_values(client),
         client.topics("/", _LISTED_MAX),
     )
-    paths = [row.path.removeprefix(client.namespace) for row in (*others.rows, *values)] + [topic.path for topic in topics]
-    namespaces = sorted({"", *(found[1] or found[2] or "" for path in paths if (found := _PLUGIN_PATH.fullmatch(path)))})
-    schedules = {found[1] for path in paths if (found := _SCHEDULE_PATH.fullmatch(path)) and "/celery/beat/" not in path}
     all_topics = frozenset(topic.path for topic in topics)
-    of_events = sorted(
-        path for path in all_topics if path.endswith(EVENTS_TOPIC) and path[: -len(EVENTS_TOPIC)] in namespaces[:NAMESPACES_MAX]
+    paths = [row.path.removeprefix(client.namespace) for row in (*lots_and_groups.rows, *values)]
+    paths.extend(all_topics)
+
+    used_namespaces = _namespaces_in(paths)
+    all_namespaces = sorted({"", *used_namespaces})
+    namespaces = all_namespaces[:NAMESPACES_MAX]
+    schedules = _custom_schedules_in(paths)
+    default_topics = {namespace + EVENTS_TOPIC for namespace in namespaces}
+    return Projects(
+        namespaces=namespaces,
+        schedules=sorted(schedules)[:NAMESPACES_MAX],
+        topics=sorted(default_topics & all_topics),
+        all_topics=all_topics,
+        is_cut=len(all_namespaces) > NAMESPACES_MAX,
+        is_used=bool(used_namespaces or schedules),
     )
-    is_cut, is_used = len(namespaces) > NAMESPACES_MAX, bool(schedules) or any(map(_PLUGIN_PATH.fullmatch, paths))
-    return Projects(namespaces[:NAMESPACES_MAX], sorted(schedules)[:NAMESPACES_MAX], of_events, all_topics, is_cut, is_used)
+
+
+def _namespaces_in(paths: Sequence[str]) -> set[str]:
+    namespaces = set()
+    for path in paths:
+        if match := _PLUGIN_PATH.fullmatch(path):
+            of_resource, of_topic = match.groups(default="")
+            namespaces.add(of_resource or of_topic)
+    return namespaces
+
+
+def _custom_schedules_in(paths: Sequence[str]) -> set[str]:
+    schedules = set()
+    for path in paths:
+        match = _SCHEDULE_PATH.fullmatch(path)
+        if match and "/celery/beat/" not in path:
+            schedules.add(match[1])
+    return schedules
 
 
 async def read_hidden_names(client: AsyncClient, namespaces: Sequence[str]) -> set[str]:
     """Return the names of the arguments that calls hide (`publishing/hidden.py`)."""
     prefixes = (f"{namespace}{HIDDEN_ROOT}/" for namespace in namespaces)
     listings = await asyncio.gather(*(client.list_locks(prefix, limit=_PAGE_ROWS, kinds=("value",)) for prefix in prefixes))
-    return {unquote(row.path.rpartition("/")[2]) for listing in listings for row in listing.rows}
+
+    names: set[str] = set()
+    for listing in listings:
+        names.update(unquote(row.path.rpartition("/")[2]) for row in listing.rows)
+    return names
 
 
 async def _sample_values(client: AsyncClient) -> list[ListedLock]:
-    rows, after = list[ListedLock](), None
+    rows: list[ListedLock] = []
+    cursor = None
     for _ in range(_PAGES_MAX):
-        listing = await client.list_locks("/", limit=_PAGE_ROWS, after=after, kinds=("value",))
+        listing = await client.list_locks("/", limit=_PAGE_ROWS, after=cursor, kinds=("value",))
         rows += listing.rows
-        if (after := listing.next) is None:
+        if listing.next is None:
             break
-        if after.shard == BY_NAME and (found := _PLUGIN_PATH.fullmatch(after.after)) and found[1] is not None:
-            after = ListCursor(BY_NAME, f"{found[1]}/celery0")  # skip the rest of /celery/: "0" sorts right after "/"
+        cursor = _skip_namespace(listing.next)
     return rows
+
+
+def _skip_namespace(cursor: ListCursor) -> ListCursor:
+    """If the cursor is inside a namespace's /celery/, return a cursor just after it."""
+    if cursor.shard != BY_NAME:
+        return cursor
+    match = _PLUGIN_PATH.fullmatch(cursor.after)
+    if match is None or match[1] is None:
+        return cursor
+    return ListCursor(BY_NAME, f"{match[1]}/celery0")  # "0" sorts right after "/"

@@ -23,7 +23,7 @@ from coord_celery.reports.queues import AppReport, report_path
 from coord_celery.reservations import windows
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.worker.membership import WORKERS_MAX, WorkerInfo
-from coord_core import AsyncClient, ParkedKeyStatus, ParkingStatus, Versioned, errors
+from coord_core import AsyncClient, AsyncParkingLot, ParkedKeyStatus, ParkingStatus, Versioned, errors
 from coord_core.client.for_plugins import core_of, fetch_pause_left_s
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import ListedLock, LockParty
@@ -58,6 +58,11 @@ class Worker:
     #: The worker's details; None for releases before 0.4, whose workers do not register in the membership group.
     info: WorkerInfo | None = None
     since: float | None = None
+
+    @property
+    def is_reporting(self) -> bool:
+        """Whether the worker reports its activity, queues and outcomes.  Workers before release 0.5 do not."""
+        return self.info is not None and bool(self.info.activity)
 
 
 @dataclass(slots=True)
@@ -94,17 +99,25 @@ class Gate:
     waits_since: float | None = None
 
     def with_holders(self, row: ListedLock) -> "Gate":
-        closed_until = None if row.closed is None else time.time() + row.closed.left_ms / 1000
-        holder = "" if row.holder is None else row.holder.owner.label
-        found = replace(self, limit=row.limit, taken=row.taken, holder=holder, closed_until=closed_until)
-        found.is_set, found.is_stopped = (row.kind == "semaphore" and not number for number in (row.taken, row.limit))
-        found.owner = None if row.holder is None else row.holder.owner
-        found.held_since = None if row.holder is None else time.time() - row.holder.since_ms / 1000
-        return found
+        """Return a copy with the limit and the holders that the cluster has listed."""
+        gate = replace(self, limit=row.limit, taken=row.taken, holder="", owner=None, held_since=None, closed_until=None)
+        is_semaphore = row.kind == "semaphore"
+        gate.is_set = is_semaphore and row.taken == 0
+        gate.is_stopped = is_semaphore and row.limit == 0
+
+        if row.closed is not None:
+            gate.closed_until = time.time() + row.closed.left_ms / 1000
+        if row.holder is not None:
+            gate.holder = row.holder.owner.label
+            gate.owner = row.holder.owner
+            gate.held_since = time.time() - row.holder.since_ms / 1000
+        return gate
 
     @property
     def is_rate(self) -> bool:
-        return self.path.endswith("/rate") and bool(paths.resource_at(self.path) or paths.limit_of_rate(self.path))
+        if not self.path.endswith("/rate"):
+            return False
+        return bool(paths.resource_at(self.path) or paths.limit_of_rate(self.path))
 
     @property
     def obstacle(self) -> str:
@@ -117,7 +130,9 @@ class Gate:
             return f"closed for {show_duration(max(0.0, self.closed_until - time.time()))} more"
         if self.is_slow:
             return "its queue in the broker is slow"
-        return "the rate limit is reached" if self.is_rate else ""
+        if self.is_rate:
+            return "the rate limit is reached"
+        return ""
 
     @property
     def is_slow(self) -> bool:
@@ -151,6 +166,11 @@ class Reserved:
     resource: TaskResource
     queued: QueuedTask
 
+    @property
+    def lock_path(self) -> str:
+        """The path of the lock for the same key."""
+        return f"{self.path.rpartition('/')[0]}/lock"
+
 
 @dataclass(slots=True)
 class Snapshot:
@@ -182,8 +202,8 @@ class Snapshot:
 
     @property
     def recorded_since(self) -> float:
-        """From when on all workers store their outcomes; infinite if one does not."""
-        if any(worker.info is None or not worker.info.activity for worker in self.workers):
+        """Since when all workers have stored their outcomes; infinite if a worker does not store them."""
+        if not all(worker.is_reporting for worker in self.workers):
             return math.inf
         return min((report.since for report in self.reports.values()), default=math.inf)
 
@@ -194,7 +214,9 @@ class Snapshot:
 
     def has_only_other_workers(self, project: Project) -> bool:
         """Return whether there are workers, and all of them use another broker or database than this project."""
-        return bool(self.workers) and all(project.differs_from(Project.of_owner(worker.owner)) for worker in self.workers)
+        if not self.workers:
+            return False
+        return all(project.differs_from(Project.of_owner(worker.owner)) for worker in self.workers)
 
     def is_revoked(self, task_id: str) -> bool:
         if not self.revocations:
@@ -203,8 +225,10 @@ class Snapshot:
 
     def parked_by_id(self, known: Collection[str]) -> dict[str, Parked]:
         """Return the first place of each parked task.  `known`: the ids of the tasks that have events."""
-        known = {*known, *self.reserved} if self.parked else ()
-        return {paths.task_id_of(each.piece_id, known): each for each in reversed(self.parked)}
+        if not self.parked:
+            return {}
+        known_ids = {*known, *self.reserved}
+        return {paths.task_id_of(parked.piece_id, known_ids): parked for parked in reversed(self.parked)}
 
     def has_dispatcher(self, path: str) -> bool:
         return path not in self.gates or self.gates[path].has_dispatcher
@@ -212,22 +236,25 @@ class Snapshot:
 
 async def take_snapshot(client: AsyncClient, namespace: str) -> Snapshot:
     """Read the state of one namespace.  Raises the errors of the client."""
-    found = Snapshot(namespace, time.time())
+    snapshot = Snapshot(namespace, taken_at=time.time())
+
     # Read reserved keys, waiting tasks and held locks in this order, because a task passes through these stages in the same order.
-    await _read_reservations(client, found)
-    of_apps = await listed(client, f"{namespace}{paths.APPS}/", ("parking", "group", "value"), found)
-    for path in (path for path, row in of_apps.items() if row.kind == "parking"):
-        await _read_waiting_tasks(client, path, found)
-    await _read_locks_and_limits(client, found)
-    await _read_workers(client, [path for path, row in of_apps.items() if row.kind == "group"], found)
+    await _read_reservations(client, snapshot)
+    app_resources = await listed(client, f"{namespace}{paths.APPS}/", ("parking", "group", "value"), snapshot)
+    for path in _paths_of_kind(app_resources, "parking"):
+        await _read_waiting_tasks(client, path, snapshot)
+    await _read_locks_and_limits(client, snapshot)
+
     # Read the outcomes after the workers: a worker stores its last ones before it leaves.
-    stored = [path for path, row in of_apps.items() if row.kind == "value"]
-    await _read_reports(client, [path for path in stored if _is_report(path, namespace)], found)
-    await _read_configurations(client, [path for path in stored if path.rpartition("/")[2].startswith(configuration.LEAF)], found)
-    if found.parked or found.reserved or found.workers:
-        values = await values_at(client, list(await listed(client, f"{namespace}{revoked.ROOT}/", ("value",), found)))
-        found.revocations = {path.removeprefix(namespace): value for path, value in values.items()}
-    return found
+    await _read_workers(client, _paths_of_kind(app_resources, "group"), snapshot)
+    value_paths = _paths_of_kind(app_resources, "value")
+    await _read_reports(client, value_paths, snapshot)
+    await _read_outcomes(client, snapshot)
+    await _read_configurations(client, value_paths, snapshot)
+
+    if snapshot.parked or snapshot.reserved or snapshot.workers:
+        await _read_revocations(client, snapshot)
+    return snapshot
 
 
 async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str], snapshot: Snapshot | None = None) -> dict[str, ListedLock]:
@@ -238,24 +265,30 @@ async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str], snapsho
     return {row.path.removeprefix(client.namespace): row for row in listing.rows}
 
 
-async def values_at(client: AsyncClient, places: Sequence[str]) -> dict[str, Versioned]:
+async def values_at(client: AsyncClient, value_paths: Sequence[str]) -> dict[str, Versioned]:
     """Return the values that still exist."""
-    found = dict[str, Versioned]()
-    for start in range(0, len(places), _CONCURRENT_MAX):
-        part = places[start : start + _CONCURRENT_MAX]
-        values = await asyncio.gather(*(client.value(path).get() for path in part))
-        found |= {path: value for path, value in zip(part, values, strict=True) if value is not None}
-    return found
+    values = {}
+    for start in range(0, len(value_paths), _CONCURRENT_MAX):
+        batch = value_paths[start : start + _CONCURRENT_MAX]
+        responses = await asyncio.gather(*(client.value(path).get() for path in batch))
+        for path, value in zip(batch, responses, strict=True):
+            if value is not None:
+                values[path] = value
+    return values
 
 
 async def reserved_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[Reserved]:
     """Yield the keys below a prefix that are reserved for a task that will run, in the order of their paths."""
-    after, is_first = None, True
-    while is_first or after is not None:
-        listing = await client.list_locks(prefix, limit=_CONCURRENT_MAX, after=after, kinds=("value",))
-        after, is_first = listing.next, False
-        for each in _parse_reservations(await values_at(client, [row.path.removeprefix(client.namespace) for row in listing.rows])):
-            yield each
+    cursor = None
+    while True:
+        listing = await client.list_locks(prefix, limit=_CONCURRENT_MAX, after=cursor, kinds=("value",))
+        value_paths = [row.path.removeprefix(client.namespace) for row in listing.rows]
+        for reserved in _parse_reservations(await values_at(client, value_paths)):
+            yield reserved
+
+        cursor = listing.next
+        if cursor is None:
+            return
 
 
 async def clear_reservation(client: AsyncClient, reserved: Reserved) -> bool:
@@ -267,123 +300,210 @@ async def clear_reservation(client: AsyncClient, reserved: Reserved) -> bool:
 
 def _parse_reservations(values: Mapping[str, Versioned]) -> Iterator[Reserved]:
     for path, value in values.items():
-        if (resource := paths.resource_at(path)) is not None:
-            yield from (Reserved(path, value.version, resource, queued) for queued in _parse_queued_tasks(resource, value.value))
+        resource = paths.resource_at(path)
+        if resource is None:
+            continue
+        for queued in _parse_queued_tasks(resource, value.value):
+            yield Reserved(path, value.version, resource, queued)
 
 
 def _parse_queued_tasks(resource: TaskResource, value: bytes) -> list[QueuedTask]:
     if resource.part == "windows":
-        found = windows.decode(value)
-        return [QueuedTask(each.task_id, Project.parse(found.project), each.since, each.due) for each in found.pending]
-    queued = QueuedTask.decode(value) if resource.part == "queued" else None
-    return [] if queued is None or queued.has_ended() else [queued]
+        record = windows.decode(value)
+        return [QueuedTask(window.task_id, Project.parse(record.project), window.since, window.due) for window in record.pending]
+    if resource.part != "queued":
+        return []
+
+    queued = QueuedTask.decode(value)
+    if queued is None or queued.has_ended():
+        return []
+    return [queued]
 
 
-async def _read_reservations(client: AsyncClient, found: Snapshot) -> None:
-    """The value of a debounced key stays for hours after its run, so the bound is on the values that are read."""
-    rows = await listed(client, found.namespace + paths.reservations_prefix(None), ("value",), found)
-    found.reserved = {each.queued.task_id: each for each in _parse_reservations(await values_at(client, list(rows)))}
+async def _read_reservations(client: AsyncClient, snapshot: Snapshot) -> None:
+    # `READ_MAX` bounds the values that are read, and not the reservations among them, because the value of a debounced key stays
+    # for hours after its run.
+    rows = await listed(client, snapshot.namespace + paths.reservations_prefix(None), ("value",), snapshot)
+    values = await values_at(client, list(rows))
+    snapshot.reserved = {reserved.queued.task_id: reserved for reserved in _parse_reservations(values)}
 
 
-async def _read_waiting_tasks(client: AsyncClient, path: str, found: Snapshot) -> None:
+async def _read_waiting_tasks(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
     lot = client.parking(path)
-    if (status := await lot.info(PIECES_NAMED_MAX)) is None:
+    status = await lot.info(PIECES_NAMED_MAX)
+    if status is None:
         return
-    found.lots.append(status)
+    snapshot.lots.append(status)
     if not path.endswith("/waiting"):
         return
-    keys, part = list(status.keys), status.keys
-    while part and len(keys) < min(status.keys_total, READ_MAX):
-        more = await lot.info(PIECES_NAMED_MAX, keys[-1].key)
-        keys += (part := () if more is None else more.keys)
-    found.is_cut |= status.keys_total > READ_MAX
-    remaining, wanted = PARKED_MAX, list[tuple[ParkedKeyStatus, int]]()
-    for key in sorted(keys, key=lambda key: -key.waiting):
-        wanted.append((key, min(key.waiting, PIECES_NAMED_MAX, remaining)))
-        remaining -= wanted[-1][1]
 
-    async def read(key: ParkedKeyStatus, count: int) -> None:
-        lock = key.lock.removeprefix(client.namespace)
-        gate = found.gates.setdefault(lock, Gate(lock))
-        gate.unnamed += key.waiting - count + (key.called if status.consumer is None else 0)
-        gate.called += key.called
-        gate.has_dispatcher &= status.consumer is not None
-        if key.waiting:
-            gate.waits_since = min(gate.waits_since or math.inf, time.time() - key.oldest)
-        is_new = key.reason not in gate.reasons
-        gate.reasons.add(key.reason)
-        if is_new and key.reason == "paused":
-            gate.paused_until = time.time() + await fetch_pause_left_s(client, lock)
-        pieces = await lot.waiting(key.key, count) if count else ()
-        for position, piece in enumerate(each for each in pieces if not paths.is_spare(each.id)):
-            found.parked.append(Parked(piece.id, lock, time.time() - piece.since, position))
+    queues = await _list_queues(lot, status)
+    if status.keys_total > READ_MAX:
+        snapshot.is_cut = True
 
-    for start in range(0, len(wanted), _CONCURRENT_MAX):
-        await asyncio.gather(*(read(*each) for each in wanted[start : start + _CONCURRENT_MAX]))
+    # Decide how many ids to read from each queue.  The longest queues get their share of `PARKED_MAX` first.
+    quotas = []
+    remaining = PARKED_MAX
+    for queue in sorted(queues, key=lambda queue: -queue.waiting):
+        quota = min(queue.waiting, PIECES_NAMED_MAX, remaining)
+        quotas.append((queue, quota))
+        remaining -= quota
+
+    has_dispatcher = status.consumer is not None
+    for start in range(0, len(quotas), _CONCURRENT_MAX):
+        batch = quotas[start : start + _CONCURRENT_MAX]
+        reads = [_read_queue(client, lot, queue, snapshot, quota=quota, has_dispatcher=has_dispatcher) for queue, quota in batch]
+        await asyncio.gather(*reads)
 
 
-async def _read_locks_and_limits(client: AsyncClient, found: Snapshot) -> None:
+async def _list_queues(lot: AsyncParkingLot, first_page: ParkingStatus) -> list[ParkedKeyStatus]:
+    """Return the queues of a parking lot.  No further page is requested once there are `READ_MAX`."""
+    queues = list(first_page.keys)
+    while 0 < len(queues) < min(first_page.keys_total, READ_MAX):
+        page = await lot.info(PIECES_NAMED_MAX, queues[-1].key)
+        if page is None or not page.keys:
+            break
+        queues += page.keys
+    return queues
+
+
+async def _read_queue(
+    client: AsyncClient, lot: AsyncParkingLot, queue: ParkedKeyStatus, snapshot: Snapshot, *, quota: int, has_dispatcher: bool
+) -> None:
+    """Add a queue of waiting tasks to the gate that it waits for, and read the ids of its first `quota` tasks."""
+    path = queue.lock.removeprefix(client.namespace)
+    gate = snapshot.gates.setdefault(path, Gate(path))
+    gate.unnamed += queue.waiting - quota
+    gate.called += queue.called
+    if not has_dispatcher:
+        gate.has_dispatcher = False
+        gate.unnamed += queue.called
+    if queue.waiting:
+        gate.waits_since = min(gate.waits_since or math.inf, time.time() - queue.oldest)
+
+    if queue.reason not in gate.reasons:
+        gate.reasons.add(queue.reason)
+        if queue.reason == "paused":
+            gate.paused_until = time.time() + await fetch_pause_left_s(client, path)
+
+    if not quota:
+        return
+    pieces = [piece for piece in await lot.waiting(queue.key, quota) if not paths.is_spare(piece.id)]
+    for position, piece in enumerate(pieces):
+        snapshot.parked.append(Parked(piece.id, path, since=time.time() - piece.since, position=position))
+
+
+async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> None:
     """Read the locks of tasks, and the shared limits that tasks wait for."""
-    rows = dict[str, ListedLock]()
+    rows: dict[str, ListedLock] = {}
     for root in (paths.ROOT, paths.LIMITED_ROOT, paths.APPS):
-        rows |= await listed(client, f"{found.namespace}{root}/", _LOCK_KINDS, found)
+        rows |= await listed(client, f"{snapshot.namespace}{root}/", _LOCK_KINDS, snapshot)
+
     for path, row in rows.items():
         if path.endswith("/porter") and paths.is_internal(path):
-            await _read_older_workers(client, path, found)
-        elif row.holder is not None:
-            parties = [row.holder] if row.taken == 1 else await _read_holders(client, path)
-            for party in parties:
-                found.holdings.setdefault(party.owner.label, Holding(path, time.time() - party.since_ms / 1000, party.owner))
-    found.holdings.pop("", None)
-    shared = [path for path in found.gates if paths.resource_at(path) is None][:_CONCURRENT_MAX]
-    for listing in await asyncio.gather(*(client.list_locks(path, limit=1, kinds=_LOCK_KINDS) for path in shared)):
-        rows |= {path: row for row in listing.rows if (path := row.path.removeprefix(client.namespace)) in found.gates}
+            await _read_older_workers(client, path, snapshot)
+            continue
+        for holder in await _read_holders(client, path, row):
+            if task_id := holder.owner.label:
+                since = time.time() - holder.since_ms / 1000
+                snapshot.holdings.setdefault(task_id, Holding(path, since, holder.owner))
+
+    rows |= await _list_shared_limits(client, snapshot.gates)
     for path, row in rows.items():
         if not paths.is_internal(path):
-            found.gates[path] = (found.gates.get(path) or Gate(path)).with_holders(row)
+            gate = snapshot.gates.get(path) or Gate(path)
+            snapshot.gates[path] = gate.with_holders(row)
 
 
-async def _read_holders(client: AsyncClient, path: str) -> Sequence[LockParty | SemaphoreParty]:
+async def _list_shared_limits(client: AsyncClient, gate_paths: Collection[str]) -> dict[str, ListedLock]:
+    """List the locks and semaphores of the gates that do not belong to one kind of task."""
+    shared_paths = [path for path in gate_paths if paths.resource_at(path) is None]
+    requests = [client.list_locks(path, limit=1, kinds=_LOCK_KINDS) for path in shared_paths[:_CONCURRENT_MAX]]
+
+    rows = {}
+    for listing in await asyncio.gather(*requests):
+        for row in listing.rows:
+            path = row.path.removeprefix(client.namespace)
+            if path in gate_paths:  # a listing matches by prefix
+                rows[path] = row
+    return rows
+
+
+async def _read_holders(client: AsyncClient, path: str, row: ListedLock) -> Sequence[LockParty | SemaphoreParty]:
+    if row.holder is None:
+        return ()
+    if row.taken == 1:
+        return [row.holder]
     try:
         return (await client.semaphore(path, 1).state(1_000, 0)).holders
     except errors.WrongType:  # the path has just been reused for another kind of resource
         return ()
 
 
-async def _read_older_workers(client: AsyncClient, path: str, found: Snapshot) -> None:
+async def _read_older_workers(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
     """Read the workers from the lock that workers of all releases hold or wait for."""
     state = await core_of(client).lock_state(path, WORKERS_MAX)
-    found.workers += (Worker(_app_of(path), party.owner) for party in (state.holder, *state.waiters) if party is not None)
+    for party in (state.holder, *state.waiters):
+        if party is not None:
+            snapshot.workers.append(Worker(_app_of(path), party.owner))
 
 
-async def _read_workers(client: AsyncClient, groups: Sequence[str], found: Snapshot) -> None:
-    workers = {(worker.app, worker.owner.host, worker.owner.pid): worker for worker in found.workers}
-    named = dict[str, Worker]()
-    for path in (path for path in groups if path.endswith("/workers")):
+async def _read_workers(client: AsyncClient, groups: Sequence[str], snapshot: Snapshot) -> None:
+    """Read the workers from the membership groups.  A member replaces the entry that `_read_older_workers` has made for it."""
+    unregistered = {(worker.app, worker.owner.host, worker.owner.pid): worker for worker in snapshot.workers}
+    registered = {}
+    for path in groups:
+        if not path.endswith("/workers"):
+            continue
+        app = _app_of(path)
         members = await client.group(path).members()
-        found.has_more_workers |= len(members) >= WORKERS_MAX
+        if len(members) >= WORKERS_MAX:
+            snapshot.has_more_workers = True
+
         for member in members:
-            if (info := WorkerInfo.decode(member.metadata)) is not None:
-                named[info.id] = Worker(_app_of(path), member.owner, info, time.time() - member.since_ms / 1000)
-                workers.pop((_app_of(path), member.owner.host, member.owner.pid), None)
-    found.workers = [*named.values(), *workers.values()]
+            info = WorkerInfo.decode(member.metadata)
+            if info is None:
+                continue
+            since = time.time() - member.since_ms / 1000
+            registered[info.id] = Worker(app, member.owner, info, since)
+            unregistered.pop((app, member.owner.host, member.owner.pid), None)
+    snapshot.workers = [*registered.values(), *unregistered.values()]
 
 
-async def _read_reports(client: AsyncClient, reports: Sequence[str], found: Snapshot) -> None:
-    for path, value in (await values_at(client, reports)).items():
-        if (report := AppReport.decode(value.value)) is not None:
-            found.reports[_app_of(path)] = report
-    shards = await listed(client, f"{found.namespace}{outcomes.ROOT}/", ("value",))
-    for path, value in (await values_at(client, list(shards)[: outcomes.SHARDS])).items():
+async def _read_reports(client: AsyncClient, value_paths: Sequence[str], snapshot: Snapshot) -> None:
+    report_paths = [path for path in value_paths if _is_report(path, snapshot.namespace)]
+    values = await values_at(client, report_paths)
+    for path, value in values.items():
+        report = AppReport.decode(value.value)
+        if report is not None:
+            snapshot.reports[_app_of(path)] = report
+
+
+async def _read_outcomes(client: AsyncClient, snapshot: Snapshot) -> None:
+    shards = await listed(client, f"{snapshot.namespace}{outcomes.ROOT}/", ("value",))
+    values = await values_at(client, list(shards)[: outcomes.SHARDS])
+    for path, value in values.items():
         shard = Shard.decode(value.value)
-        found.outcomes |= shard.rows
-        found.outcomes_since[path.removeprefix(found.namespace)] = shard.since
+        snapshot.outcomes |= shard.rows
+        snapshot.outcomes_since[path.removeprefix(snapshot.namespace)] = shard.since
 
 
-async def _read_configurations(client: AsyncClient, places: Sequence[str], found: Snapshot) -> None:
-    for value in (await values_at(client, places[:CONFIGURATIONS_MAX])).values():
+async def _read_configurations(client: AsyncClient, value_paths: Sequence[str], snapshot: Snapshot) -> None:
+    configuration_paths = [path for path in value_paths if path.rpartition("/")[2].startswith(configuration.LEAF)]
+    values = await values_at(client, configuration_paths[:CONFIGURATIONS_MAX])
+    for value in values.values():
         with suppress(msgspec.MsgspecError, UnicodeError, RecursionError):
-            found.changed_options += msgspec.json.decode(value.value, type=configuration.ChangedOptions).changes
+            snapshot.changed_options += msgspec.json.decode(value.value, type=configuration.ChangedOptions).changes
+
+
+async def _read_revocations(client: AsyncClient, snapshot: Snapshot) -> None:
+    rows = await listed(client, f"{snapshot.namespace}{revoked.ROOT}/", ("value",), snapshot)
+    values = await values_at(client, list(rows))
+    snapshot.revocations = {path.removeprefix(snapshot.namespace): value for path, value in values.items()}
+
+
+def _paths_of_kind(rows: Mapping[str, ListedLock], kind: str) -> list[str]:
+    return [path for path, row in rows.items() if row.kind == kind]
 
 
 def _is_report(path: str, namespace: str) -> bool:

@@ -21,8 +21,11 @@ class Spread:
 
     @classmethod
     def of(cls, seconds: Iterable[float | None]) -> "Spread | None":
-        known = sorted(each for each in seconds if each is not None)
-        return cls(known[(len(known) - 1) // 2], known[len(known) * 95 // 100]) if known else None
+        durations = sorted(duration for duration in seconds if duration is not None)
+        if not durations:
+            return None
+        count = len(durations)
+        return cls(median=durations[(count - 1) // 2], p95=durations[count * 95 // 100])
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +40,11 @@ class Summary:
 
     @classmethod
     def of(cls, tasks: Sequence[TaskInfo]) -> "Summary":
-        states = Counter(task.shown_state for task in tasks)
-        return cls(states, Spread.of(task.runtime for task in tasks), Spread.of(task.waited for task in tasks))
+        return cls(
+            states=Counter(task.shown_state for task in tasks),
+            duration=Spread.of(task.runtime for task in tasks),
+            waiting=Spread.of(task.waited for task in tasks),
+        )
 
     @property
     def pending(self) -> int:
@@ -60,7 +66,12 @@ def grouped(tasks: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]:
 
 def over_time(tasks: Iterable[TaskInfo], start: float, end: float, parts: int) -> list[Summary]:
     """Split a period into `parts` equal intervals, and return a summary of the tasks that succeeded or failed in each."""
-    width = max(end - start, 1.0) / parts
+    width_s = max(end - start, 1.0) / parts
+
+    def interval_of(task: TaskInfo) -> int:
+        index = int((task.since - start) / width_s)
+        return min(parts - 1, max(0, index))
+
     ended = (task for task in tasks if task.state in (State.SUCCEEDED, State.FAILED))
-    groups = grouped(ended, lambda task: min(parts - 1, max(0, int((task.since - start) / width))))
-    return [Summary.of(groups.get(part, ())) for part in range(parts)]
+    groups = grouped(ended, interval_of)
+    return [Summary.of(groups.get(index, ())) for index in range(parts)]

@@ -23,7 +23,7 @@ class State(StrEnum):
 
 #: The states of tasks that have yet to run.
 PENDING = (State.WAITING, State.QUEUED, State.RETRYING)
-#: What pages call a queued task before its ETA.  It is in no queue's length.
+#: The state that pages show for a queued task before its ETA.  No queue's length includes such a task.
 SCHEDULED = "scheduled"
 
 
@@ -44,8 +44,9 @@ class TaskInfo(msgspec.Struct, gc=False):
     worker: str = ""
     #: Whether `worker` has the task now.
     is_in_worker: bool = False
-    #: The lock or limit that the task holds or waits for, and the task that blocks it.  For a workflow: the step that has ended it.
+    #: The lock or limit that the task holds or waits for.
     path: str = ""
+    #: The id of the task that blocks this one.  For a workflow: the id of the step that has ended it.
     other: str = ""
     #: When the task is due, if it has not started.
     due: float = 0

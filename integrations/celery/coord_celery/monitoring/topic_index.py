@@ -30,7 +30,9 @@ class TopicIndex(ABC):
         """Called after each batch."""
 
     def _reset(self, number: int, start: int) -> None:
-        self._number, self._next = number, start
+        """Empty the index.  `number`: the cluster's number for the topic.  `start`: the first offset to read."""
+        self._topic_number = number
+        self._next_offset = start
 
     async def update(self, topic: AsyncDistributedTopic, timeout: float | None) -> float:
         """Read the new events.  If there are many, continue in the background after `timeout` seconds.
@@ -39,34 +41,48 @@ class TopicIndex(ABC):
         """
         state = await fetch_records(topic, LATEST, 1)
         start = max(state.earliest, state.end - self._events_max)
+
         # Rebuild the index after a gap in the events, or tasks whose last event was missed would seem to be running.
-        if state.topic != self._number or self._next < start:
+        if state.topic != self._topic_number or self._next_offset < start:
             if self._reading is not None:
                 self._reading.cancel()
             self._reading = None
             self._reset(state.topic, start)
-        while self._next < state.end and self._number == state.topic:
+
+        while self._next_offset < state.end and self._topic_number == state.topic:
             if self._reading is None or self._reading.done():
                 self._reading = asyncio.create_task(self._fetch_events(topic))
-                self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())
+                self._reading.add_done_callback(_retrieve_exception)
+
             reading = self._reading
-            await asyncio.wait([reading], timeout=timeout if state.end - self._next > _BATCH else None)
+            if state.end - self._next_offset > _BATCH:
+                await asyncio.wait([reading], timeout=timeout)
+            else:
+                await asyncio.wait([reading])
+
             if not reading.done():
-                return min(0.99, (self._next - start) / (state.end - start))
+                return min(0.99, (self._next_offset - start) / (state.end - start))
             if not reading.cancelled():
                 reading.result()
         return 1.0
 
     async def _fetch_events(self, topic: AsyncDistributedTopic) -> None:
         while True:
-            fetched = await fetch_records(topic, self._next, _BATCH)
-            if fetched.topic != self._number:
+            fetched = await fetch_records(topic, self._next_offset, _BATCH)
+            if fetched.topic != self._topic_number:
                 self._reset(fetched.topic, fetched.earliest)
                 return
-            zero = time() - fetched.time_ms / 1000
+
+            clock_offset_s = time() - fetched.time_ms / 1000  # converts the cluster's time to the wall clock
             for record in fetched.records:
-                self._add_record(record.payload, record.offset, zero + record.time_ms / 1000)
-            self._next = fetched.next
+                self._add_record(record.payload, record.offset, clock_offset_s + record.time_ms / 1000)
+            self._next_offset = fetched.next
             self._drop_oldest()
             if fetched.next >= fetched.end:
                 return
+
+
+def _retrieve_exception(task: asyncio.Task[None]) -> None:
+    """Keep asyncio from logging the error of a background read that no update waits for."""
+    if not task.cancelled():
+        task.exception()

@@ -29,10 +29,10 @@ async def read_holders(client: AsyncClient, namespace: str, locks: Collection[st
 
     async def holder_of(path: str) -> str | None:
         try:
-            found = await client.lock(namespace + path).holder()
+            holder = await client.lock(namespace + path).holder()
         except (errors.RequestError, errors.PermissionDenied):
             return None
-        return "" if found is None else found.owner.label
+        return "" if holder is None else holder.owner.label
 
     paths = sorted(locks)[:LOCKS_MAX]
     holders = await asyncio.gather(*map(holder_of, paths))
@@ -45,22 +45,41 @@ def is_open(task: TaskInfo) -> bool:
 
 
 def as_one_run(call: TaskInfo, steps: Sequence[TaskInfo], holders: Mapping[str, str], snapshot: Snapshot) -> TaskInfo:
-    """Return a workflow's call with its true state.  `call`: one that `is_open`, or that has returned before its steps ran."""
+    """Return a workflow's call with the state of the whole workflow.
 
-    def changed(state: State, since: float, detail: str, **more: object) -> TaskInfo:
-        return msgspec.structs.replace(call, state=state, since=since, detail=detail, **more)
+    `call`: one that `is_open`, or that has returned before its steps ran.
+    """
 
-    last = max(task.since for task in (call, *steps))
-    failed = min((step for step in steps if step.state in (State.FAILED, State.REVOKED)), key=lambda step: step.since, default=None)
-    if failed is not None:
-        how = "has failed" if failed.state is State.FAILED else "was revoked, or has expired"
-        return changed(State.FAILED, failed.since, f"its step {failed.name} {how}", exception=failed.exception, other=failed.id)
-    if holders.get(call.key) == call.id or (is_open(call) and last > snapshot.taken_at - ENDING_S):
-        done = sum(step.state is State.SUCCEEDED for step in steps)
-        detail = f"{done:,} of its steps {'has' if done == 1 else 'have'} succeeded" if done else ""
-        return changed(State.RUNNING, call.since, detail, path=snapshot.namespace + call.key, is_in_worker=False, runtime=None)
-    if not is_open(call) or call.key not in holders:
+    def with_state(state: State, since: float, detail: str, **fields: object) -> TaskInfo:
+        return msgspec.structs.replace(call, state=state, since=since, detail=detail, **fields)
+
+    failed_steps = [step for step in steps if step.state in (State.FAILED, State.REVOKED)]
+    if failed_steps:
+        step = min(failed_steps, key=lambda step: step.since)
+        outcome = "has failed" if step.state is State.FAILED else "was revoked, or has expired"
+        return with_state(State.FAILED, step.since, f"its step {step.name} {outcome}", exception=step.exception, other=step.id)
+
+    last_change = max(task.since for task in (call, *steps))
+    holds_lock = holders.get(call.key) == call.id
+    may_be_ending = is_open(call) and last_change > snapshot.taken_at - ENDING_S
+    if holds_lock or may_be_ending:
+        lock_path = snapshot.namespace + call.key
+        return with_state(State.RUNNING, call.since, _describe_progress(steps), path=lock_path, is_in_worker=False, runtime=None)
+
+    if not is_open(call):
         return call
-    if lost := next((step for step in steps if step.state is State.LOST), None):
-        return changed(State.LOST, lost.since, f"its step {lost.name} was running", other=lost.id, worker=lost.worker)
-    return changed(State.FAILED, last, "its lock is gone, and its last step has not run")
+    if call.key not in holders:  # its lock was not read
+        return call
+
+    for step in steps:
+        if step.state is State.LOST:
+            return with_state(State.LOST, step.since, f"its step {step.name} was running", other=step.id, worker=step.worker)
+    return with_state(State.FAILED, last_change, "its lock is gone, and its last step has not run")
+
+
+def _describe_progress(steps: Sequence[TaskInfo]) -> str:
+    succeeded = [step for step in steps if step.state is State.SUCCEEDED]
+    if not succeeded:
+        return ""
+    verb = "has" if len(succeeded) == 1 else "have"
+    return f"{len(succeeded):,} of its steps {verb} succeeded"
