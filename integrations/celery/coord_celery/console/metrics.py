@@ -6,10 +6,11 @@ Kubernetes, Prometheus uses the label `namespace` itself.
 
 import time
 from collections.abc import Iterator
-from itertools import islice
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from coord_celery.monitoring.apps import App
+from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.monitor import Overview
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.reports.outcomes import Outcome, Runs, text_of
@@ -17,6 +18,9 @@ from coord_celery.reports.outcomes import Outcome, Runs, text_of
 #: Maximum number of kinds of tasks, of periodic entries and of limits that have series, in each namespace.  Those in trouble
 #: come first.
 NAMES_MAX = 500
+
+#: The name of a gauge, its value and its labels.  A sample whose value is None is left out.
+_Sample = tuple[str, float | None, *tuple[str, ...]]
 
 _GAUGES = {
     "workers": ("Workers whose session with the cluster lives.", "app"),
@@ -41,53 +45,94 @@ _GAUGES = {
 
 
 def metrics_of(overview: Overview) -> list[Metric]:
-    gauges = {
-        name: GaugeMetricFamily(f"coord_celery_{name}", text, labels=("project", *labels))
-        for name, (text, *labels) in _GAUGES.items()
-    }
-    runs = CounterMetricFamily("coord_celery_runs", "Runs of a kind of task, by outcome.", labels=("project", "task", "outcome"))
-    for found in overview.namespaces:
-        project = found.path or "/"
-        # Names can differ only in what a label cannot have, and Prometheus refuses a series that comes twice.
-        for (name, *labels), value in {(name, *labels): value for name, value, *labels in _samples(found)}.items():
+    return [*_gauges(overview), _runs_counter(overview)]
+
+
+def _gauges(overview: Overview) -> list[Metric]:
+    gauges = {}
+    for name, (text, *label_names) in _GAUGES.items():
+        gauges[name] = GaugeMetricFamily(f"coord_celery_{name}", text, labels=("project", *label_names))
+
+    for namespace in overview.namespaces:
+        project = namespace.path or "/"
+        # Remove duplicate series, which Prometheus refuses.  Two names may differ only in characters that a label cannot have.
+        series = {(name, *labels): value for name, value, *labels in _samples(namespace)}
+        for (name, *labels), value in series.items():
             if value is not None:
                 gauges[name].add_metric((project, *labels), value)
-        for name, own in _kinds(found):
+    return list(gauges.values())
+
+
+def _runs_counter(overview: Overview) -> Metric:
+    counter = CounterMetricFamily("coord_celery_runs", "Runs of a kind of task, by outcome.", labels=("project", "task", "outcome"))
+    for namespace in overview.namespaces:
+        project = namespace.path or "/"
+        for name, runs in _kinds(namespace):
             for outcome in Outcome:
-                if outcome in own.counts or outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
-                    runs.add_metric((project, name, outcome), own.counts.get(outcome, 0))
-    return [*gauges.values(), runs]
+                if outcome in runs.counts or outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
+                    counter.add_metric((project, name, outcome), runs.counts.get(outcome, 0))
+    return counter
 
 
-def _kinds(found: Namespace) -> list[tuple[str, Runs]]:
-    return sorted(found.snapshot.runs_by_kind.items(), key=lambda each: (each[1].failure is None, each[0]))[:NAMES_MAX]
+def _kinds(namespace: Namespace) -> list[tuple[str, Runs]]:
+    runs = namespace.snapshot.runs_by_kind
+    names = sorted(runs, key=lambda name: (runs[name].failure is None, name))
+    return [(name, runs[name]) for name in names[:NAMES_MAX]]
 
 
-def _samples(found: Namespace) -> Iterator[tuple[str, float | None, *tuple[str, ...]]]:
-    """Yield the name, value and labels of each sample."""
+def _samples(namespace: Namespace) -> Iterator[_Sample]:
     now = time.time()
-    for app in found.apps:
-        yield "workers", len(app.workers), app.name
-        yield "broker_up", app.is_broker_up, app.name
-        for queue in app.queues:
-            workers = max(len(queue.workers), queue.report.consumers if queue.report else 0)
-            yield "queue_workers", None if queue.has_worker and not workers else workers, app.name, queue.name
-            if queue.report is not None:
-                yield "queue_messages", queue.report.messages, app.name, queue.name
-                yield "queue_stalled_seconds", queue.stalled_s, app.name, queue.name
-    for limit in found.limits[:NAMES_MAX]:
-        name = limit.info.name
-        yield "waiting_tasks", limit.waiting, name
-        yield "oldest_wait_seconds", max(0.0, now - (limit.waits_since or now)), name
-        yield "limit_paused", bool(limit.paused), name
-        if limit.size is not None and limit.info.path:
-            yield "limit_taken", limit.taken, name
-            yield "limit_size", limit.size, name
-    for name, runs in _kinds(found):
-        yield "last_success_timestamp_seconds", runs.success.at if runs.success else None, name
-        yield "last_failure_timestamp_seconds", runs.failure.at if runs.failure else None, name
-    entries = [(path, state) for path, states in found.entries.items() for state in states if not state.entry.inactive]
-    for path, state in islice(sorted(entries, key=lambda each: (not each[1].is_missed, each[1].entry.name)), NAMES_MAX):
-        labels = path.removeprefix(found.path).removeprefix("/celery/beat/"), text_of(state.entry.name)
-        yield "periodic_last_success_timestamp_seconds", state.runs.success.at if state.runs.success else None, *labels
-        yield "periodic_missed_seconds", max(0.0, now - (state.due or now)) if state.is_missed else 0, *labels
+    for app in namespace.apps:
+        yield from _app_samples(app)
+    for limit in namespace.limits[:NAMES_MAX]:
+        yield from _limit_samples(limit, now)
+    for name, runs in _kinds(namespace):
+        if runs.success:
+            yield "last_success_timestamp_seconds", runs.success.at, name
+        if runs.failure:
+            yield "last_failure_timestamp_seconds", runs.failure.at, name
+    yield from _periodic_samples(namespace, now)
+
+
+def _app_samples(app: App) -> Iterator[_Sample]:
+    yield "workers", len(app.workers), app.name
+    yield "broker_up", app.is_broker_up, app.name
+    for queue in app.queues:
+        workers = len(queue.workers)
+        if queue.report is not None:
+            workers = max(workers, queue.report.consumers)
+            yield "queue_messages", queue.report.messages, app.name, queue.name
+            yield "queue_stalled_seconds", queue.stalled_s, app.name, queue.name
+
+        is_count_known = workers > 0 or not queue.has_worker
+        if is_count_known:
+            yield "queue_workers", workers, app.name, queue.name
+
+
+def _limit_samples(limit: LimitState, now: float) -> Iterator[_Sample]:
+    name = limit.info.name
+    waits_since = limit.waits_since or now
+    yield "waiting_tasks", limit.waiting, name
+    yield "oldest_wait_seconds", max(0.0, now - waits_since), name
+    yield "limit_paused", bool(limit.paused), name
+    if limit.size is not None and limit.info.path:
+        yield "limit_taken", limit.taken, name
+        yield "limit_size", limit.size, name
+
+
+def _periodic_samples(namespace: Namespace, now: float) -> Iterator[_Sample]:
+    entries = []
+    for path, states in namespace.entries.items():
+        entries += [(path, state) for state in states if not state.entry.inactive]
+    entries.sort(key=lambda row: (not row[1].is_missed, row[1].entry.name))
+
+    for path, state in entries[:NAMES_MAX]:
+        schedule = path.removeprefix(namespace.path).removeprefix("/celery/beat/")
+        entry = text_of(state.entry.name)
+        last_success = state.runs.success.at if state.runs.success else None
+        yield "periodic_last_success_timestamp_seconds", last_success, schedule, entry
+
+        missed_s = 0.0
+        if state.is_missed and state.due:
+            missed_s = max(0.0, now - state.due)
+        yield "periodic_missed_seconds", missed_s, schedule, entry

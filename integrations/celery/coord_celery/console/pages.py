@@ -3,11 +3,12 @@
 In their addresses, `project` is the namespace of an app, below that of the console's URL.
 """
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from http import HTTPStatus
 from operator import attrgetter
 from typing import Any
@@ -16,11 +17,13 @@ from zoneinfo import ZoneInfo
 from starlette.routing import Route
 
 from coord_celery import paths
-from coord_celery.monitoring.history import TIMELINE_MAX, FullEvent, TaskRecord
+from coord_celery.monitoring.history import TIMELINE_MAX, FullEvent, History, TaskRecord
+from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import Kind, Problem
 from coord_celery.monitoring.projects import find_projects
+from coord_celery.monitoring.snapshot import Worker
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import Spread, Summary, grouped, over_time
 from coord_celery.monitoring.task_info import SCHEDULED, State, TaskInfo
@@ -33,7 +36,9 @@ from coord_core.errors import InvalidRequest, NotFound
 from coord_core.text import parse_duration
 
 #: Maximum numbers of rows: in the list of tasks, in a schedule, and in the smaller tables.
-_TASK_ROWS, _ENTRY_ROWS, _ROWS = 100, 200, 20
+_TASK_ROWS = 100
+_ENTRY_ROWS = 200
+_ROWS = 20
 #: The key under which the console caches the result of `find_projects`.
 PROJECTS = "celery projects"
 #: Number of points in a chart.
@@ -45,6 +50,9 @@ APP_NOTE = "Set `CELERY_APP` to the module of your app, or add your usual `-A` a
 
 #: The values of `TaskInfo.shown_state`, in the order in which pages list them.
 _STATES = tuple(dict.fromkeys(map(str, (State.RUNNING, State.WAITING, State.QUEUED, SCHEDULED, *State))))
+
+#: The query parameters that select and sort the list of tasks.
+_LIST_PARAMETERS = ("project", "name", "key", "worker", "find", "topic", "from", "to", "last", "zone", "sort")
 
 _ORDERS: Mapping[str, Callable[[TaskInfo], Any]] = {
     **{name: attrgetter(name) for name in ("name", "worker", "waited", "runtime")},
@@ -60,7 +68,9 @@ def link_to(visit: Visit, problem: Problem) -> str:
     if problem.about in _PAGES:
         path, field = _PAGES[problem.about]
         return visit.link(path, project=problem.namespace, **{field: problem.subject})
-    return visit.link("/work/workers") if problem.about == "workers" else visit.link(_PATHS[problem.about], name=problem.subject)
+    if problem.about == "workers":
+        return visit.link("/work/workers")
+    return visit.link(_PATHS[problem.about], name=problem.subject)
 
 
 def shared_context(overview: Overview) -> dict[str, Any]:
@@ -79,163 +89,257 @@ class TaskPages:
     async def overview(self, visit: Visit, *, topic: str = "", first_s: float = FIRST_FETCH_TIMEOUT_S) -> Overview:
         """Return the overview of all tasks.  `topic`: an additional topic with events, which no worker has announced."""
         projects = await visit.ask(PROJECTS, find_projects, fresh_s=3.0, usable_s=10.0, first_s=first_s)
-        projects = replace(projects, topics=(*projects.topics, topic)) if topic else projects
+        if topic:
+            projects = replace(projects, topics=(*projects.topics, topic))
         return await visit.ask(
             ("celery", topic), lambda client: self._monitor.read(client, projects, _HISTORY_TIMEOUT_S), first_s=first_s
         )
 
     async def tasks(self, visit: Visit) -> Page:
         """List and search tasks."""
-        given = {
-            name: visit.given(name)
-            for name in ("project", "name", "key", "worker", "find", "topic", "from", "to", "last", "zone", "sort")
-        }
-        overview, state = await self.overview(visit, topic=given["topic"]), visit.given("state")
-        found = overview.by_name.get((given["project"], given["name"]), ()) if given["name"] else overview.tasks
-        for field, wanted in {"namespace": given["project"], "key": given["key"], "worker": given["worker"]}.items():
-            if wanted:
-                found = [task for task in found if getattr(task, field) == wanted]
-        found = _in_period(matching(found, given["find"], visit.mask), given)
-        counts = Counter(task.shown_state for task in found)
-        rows = _sorted([task for task in found if task.shown_state == state] if state else found, given["sort"])
-        start = int(skipped) if (skipped := visit.given("skip")).isdecimal() and len(skipped) < 10 else 0
-        facts = {
+        given = {name: visit.given(name) for name in _LIST_PARAMETERS}
+        overview = await self.overview(visit, topic=given["topic"])
+        tasks = _select_tasks(overview, given, visit.mask)
+        counts = Counter(task.shown_state for task in tasks)
+
+        state = visit.given("state")
+        if state:
+            tasks = [task for task in tasks if task.shown_state == state]
+        tasks = _sorted(tasks, given["sort"])
+
+        start = 0
+        skip = visit.given("skip")
+        if skip.isdecimal() and len(skip) < 10:
+            start = int(skip)
+
+        context = {
             "given": given,
             "state": state,
             "counts": counts,
-            "tasks": rows[start : start + _TASK_ROWS],
+            "tasks": tasks[start : start + _TASK_ROWS],
             "start": start,
-            "total": len(rows),
+            "total": len(tasks),
         }
-        return Page("celery/tasks", {"it": shared_context(overview) | facts}, refresh_s=3)
+        return Page("celery/tasks", {"it": shared_context(overview) | context}, refresh_s=3)
 
     async def task(self, visit: Visit) -> Page:
-        overview, task_id, project = await self.overview(visit), visit.given("id"), visit.given("project")
-        places = [project] if project else [each.path for each in overview.namespaces]
-        # A link from a lock's page cannot distinguish the task id "job.2" from the second retry of "job", so try both ids.
-        ids = task_id, min(paths.task_ids_of(paths.parked_id(task_id, 0, 0)), key=len)
-        task = next(filter(None, (overview.by_id.get((place, each)) for each in ids for place in places)), None)
+        overview = await self.overview(visit)
+        given_id = visit.given("id")
+        task = _find_task(overview, given_id, visit.given("project"))
         if task is None:
-            return Page("celery/no_task", {"it": shared_context(overview) | {"id": task_id}}, status=HTTPStatus.NOT_FOUND)
-        found, task_id = _find_namespace(overview, task.namespace), task.id
-        record, events = TaskRecord(task_id), list[FullEvent]()
-        for topic, history in found.histories.items():
-            if task_id in history.tasks:
-                record = history.tasks[task_id]
-                events += await visit.ask(
-                    ("celery task", topic, task_id, tuple(record.offsets[-1:])),
-                    lambda client, topic=topic, history=history: history.events_of(client.topic(topic), task_id),  # type: ignore[misc]
-                    fresh_s=10.0,
-                )
-        facts = {
+            return Page("celery/no_task", {"it": shared_context(overview) | {"id": given_id}}, status=HTTPStatus.NOT_FOUND)
+
+        namespace = _find_namespace(overview, task.namespace)
+        record = TaskRecord(task.id)
+        events: list[FullEvent] = []
+        for topic, history in namespace.histories.items():
+            if task.id in history.tasks:
+                record = history.tasks[task.id]
+                events += await _read_events(visit, topic, history, record)
+
+        parents = (event.parent_id for event in events if event.parent_id not in (None, task.id))
+        results = (str(event.result) for event in reversed(events) if event.type == "task-succeeded")
+        failures = (event for event in reversed(events) if event.traceback and not event.coord.comes_again)
+        steps = namespace.steps.get(task.id, ())
+        context = {
             "task": task,
             "record": record,
-            "timeline": timeline_of(events, found.path),
+            "timeline": timeline_of(events, namespace.path),
             "is_cut": len(record.offsets) >= TIMELINE_MAX,
-            "has_history": bool(found.histories),
-            "parent": next((event.parent_id for event in events if event.parent_id not in (None, task_id)), ""),
-            "result": next((str(event.result) for event in reversed(events) if event.type == "task-succeeded"), ""),
-            "failure": next((event for event in reversed(events) if event.traceback and not event.coord.comes_again), None),
-            "problems": [
-                each for each in overview.problems if (each.namespace, each.about, each.subject) == (found.path, "task", task_id)
-            ],
-            "has_workers": bool(found.snapshot.workers),
-            "steps": sorted(found.steps.get(task_id, ()), key=attrgetter("since"))[:_TASK_ROWS],
-            "steps_total": len(found.steps.get(task_id, ())),
-            "lock": _lock_of(task, found),
+            "has_history": bool(namespace.histories),
+            "parent": next(parents, ""),
+            "result": next(results, ""),
+            "failure": next(failures, None),
+            "problems": _problems_of(overview, namespace.path, about="task", subject=task.id),
+            "has_workers": bool(namespace.snapshot.workers),
+            "steps": sorted(steps, key=attrgetter("since"))[:_TASK_ROWS],
+            "steps_total": len(steps),
+            "lock": _lock_of(task, namespace),
         }
-        return Page("celery/task", {"it": shared_context(overview) | facts}, refresh_s=3)
+        return Page("celery/task", {"it": shared_context(overview) | context}, refresh_s=3)
 
     async def kind(self, visit: Visit) -> Page:
         """Show all tasks of one name."""
-        overview, name, project = await self.overview(visit), visit.given("name"), visit.given("project")
-        tasks = overview.by_name.get((project, name), ())
-        changes = [each for each in overview.changes if (each.namespace, each.task) == (project, name)]
-        problems = [each for each in overview.problems if (each.namespace, each.about, each.subject) == (project, "kind", name)]
-        is_known = (project, name) in overview.summaries
-        if not (is_known or changes or problems):
+        overview = await self.overview(visit)
+        name = visit.given("name")
+        project = visit.given("project")
+        kind = (project, name)
+
+        changes = [change for change in overview.changes if (change.namespace, change.task) == kind]
+        problems = _problems_of(overview, project, about="kind", subject=name)
+        is_mentioned = bool(changes or problems)
+        if kind not in overview.summaries and not is_mentioned:
             return Page("celery/no_task", {"it": shared_context(overview) | {"id": name}}, status=HTTPStatus.NOT_FOUND)
-        found, summary = _find_namespace(overview, project), overview.summaries.get((project, name), Summary.of(()))
-        keys = {key: Summary.of(own) for key, own in grouped(tasks, attrgetter("key")).items() if key}
-        failed = [task for task in tasks if task.state is State.FAILED]
-        awaited = {task.path for task in tasks if task.state is State.WAITING}
-        facts = {
+
+        namespace = _find_namespace(overview, project)
+        tasks = overview.by_name.get(kind, ())
+        summary = overview.summaries.get(kind, Summary.of(()))
+        keys = _summaries_by_key(tasks)
+        context = {
             "project": project,
             "name": name,
             "summary": summary,
             "changes": changes,
-            "problems": [each for each in problems if each.kind is not Kind.LOGGED],  # the changes have these
+            "problems": [problem for problem in problems if problem.kind is not Kind.LOGGED],  # "changes" has the log messages
             "curves": _chart_curves(tasks, summary),
-            "runs": overview.runs.get((project, name)),
-            "limits": [
-                each for each in found.limits if name in each.info.tasks or any(row[0].path in awaited for row in each.gates)
-            ],
+            "runs": overview.runs.get(kind),
+            "limits": _limits_of(name, tasks, namespace),
             "rows": _ROWS,
-            "keys": sorted(keys.items(), key=lambda each: (-each[1].pending, -_median_latency_s(each[1]), each[0]))[:_ROWS],
+            "keys": keys[:_ROWS],
             "keys_total": len(keys),
-            "exceptions": list(grouped(failed, lambda task: task.exception.partition("(")[0] or task.detail).items())[:_ROWS],
+            "exceptions": _failures_by_exception(tasks)[:_ROWS],
             "tasks": tasks[:_ROWS],
         }
-        return Page("celery/kind", {"it": shared_context(overview) | facts}, refresh_s=3)
+        return Page("celery/kind", {"it": shared_context(overview) | context}, refresh_s=3)
 
     async def workers(self, visit: Visit) -> Page:
         overview = await self.overview(visit)
-        rows = [(each, worker) for each in overview.namespaces for worker in each.snapshot.workers]
-        facts = {
-            "workers": sorted(rows, key=lambda row: (row[0].path, row[1].app, row[1].info.name if row[1].info else "")),
-            "former": sorted(
-                ((each, worker) for each in overview.namespaces for worker in each.former_workers), key=lambda row: -row[1].last
-            )[:_TASK_ROWS],
+        workers = []
+        former_workers = []
+        for namespace in overview.namespaces:
+            workers += [(namespace, worker) for worker in namespace.snapshot.workers]
+            former_workers += [(namespace, worker) for worker in namespace.former_workers]
+
+        held_tasks = [task for task in overview.tasks if task.is_in_worker and task.state is not State.RUNNING]
+        context = {
+            "workers": sorted(workers, key=_worker_order),
+            "former": sorted(former_workers, key=lambda row: -row[1].last)[:_TASK_ROWS],
             "counts": Counter((task.namespace, task.worker, task.state) for task in overview.tasks),
             # A worker's name can be reused, so the key also has `since`.  For a lost task, that is when its worker was last seen.
             "lost": Counter((task.namespace, task.worker, task.since) for task in overview.by_state.get(State.LOST, ())),
-            "held": Counter(
-                (task.namespace, task.worker) for task in overview.tasks if task.is_in_worker and task.state is not State.RUNNING
-            ),
+            "held": Counter((task.namespace, task.worker) for task in held_tasks),
         }
-        return Page("celery/workers", {"it": shared_context(overview) | facts}, refresh_s=3)
+        return Page("celery/workers", {"it": shared_context(overview) | context}, refresh_s=3)
 
     async def beat(self, visit: Visit) -> Page:
         """Show one schedule, or all."""
-        overview, name = await self.overview(visit), visit.given("name")
-        schedules = [(each, own) for each in overview.namespaces for own in each.schedules if name in ("", own.path)]
-        return Page("celery/beat", {"it": shared_context(overview) | {"name": name, "schedules": schedules, "rows": _ENTRY_ROWS}})
+        overview = await self.overview(visit)
+        name = visit.given("name")
+        schedules = []
+        for namespace in overview.namespaces:
+            schedules += [(namespace, schedule) for schedule in namespace.schedules if name in ("", schedule.path)]
+
+        context = {"name": name, "schedules": schedules, "rows": _ENTRY_ROWS}
+        return Page("celery/beat", {"it": shared_context(overview) | context})
 
 
-def _lock_of(task: TaskInfo, found: Namespace) -> str:
+def _find_task(overview: Overview, task_id: str, project: str) -> TaskInfo | None:
+    """Look a task up in the namespace `project`, or in all namespaces if that is empty."""
+    projects = [project] if project else [namespace.path for namespace in overview.namespaces]
+    # A link from a lock's page cannot distinguish the task id "job.2" from the second retry of "job", so try both ids.
+    shortest_id = min(paths.task_ids_of(paths.parked_id(task_id, 0, 0)), key=len)
+    for candidate in (task_id, shortest_id):
+        for path in projects:
+            if (path, candidate) in overview.by_id:
+                return overview.by_id[path, candidate]
+    return None
+
+
+async def _read_events(visit: Visit, topic: str, history: History, record: TaskRecord) -> Sequence[FullEvent]:
+    cache_key = ("celery task", topic, record.id, tuple(record.offsets[-1:]))
+    return await visit.ask(cache_key, lambda client: history.events_of(client.topic(topic), record.id), fresh_s=10.0)
+
+
+def _problems_of(overview: Overview, namespace: str, *, about: str, subject: str) -> list[Problem]:
+    wanted = (namespace, about, subject)
+    return [problem for problem in overview.problems if (problem.namespace, problem.about, problem.subject) == wanted]
+
+
+def _lock_of(task: TaskInfo, namespace: Namespace) -> str:
     """Return the path of the lock whose key a task holds or has reserved; "" if there is none."""
     if task.state is State.RUNNING:
-        return task.path if task.path.endswith("/lock") and paths.resource_at(task.path) else ""
-    return f"{found.snapshot.reserved[task.id].path.rpartition('/')[0]}/lock" if task.has_key else ""
+        holds_key = task.path.endswith("/lock") and paths.resource_at(task.path) is not None
+        return task.path if holds_key else ""
+    if task.has_key:
+        return namespace.snapshot.reserved[task.id].lock_path
+    return ""
+
+
+def _limits_of(name: str, tasks: Sequence[TaskInfo], namespace: Namespace) -> list[LimitState]:
+    """Return the limits that a kind of task declares, or that its tasks wait for."""
+    awaited_paths = {task.path for task in tasks if task.state is State.WAITING}
+    limits = []
+    for limit in namespace.limits:
+        if name in limit.info.tasks or any(row.gate.path in awaited_paths for row in limit.gates):
+            limits.append(limit)
+    return limits
+
+
+def _summaries_by_key(tasks: Sequence[TaskInfo]) -> list[tuple[str, Summary]]:
+    """Return a summary for each key: first the keys with the most pending tasks, then the slowest."""
+    tasks_by_key = grouped(tasks, attrgetter("key"))
+    summaries = [(key, Summary.of(group)) for key, group in tasks_by_key.items() if key]
+    return sorted(summaries, key=lambda row: (-row[1].pending, -_median_latency_s(row[1]), row[0]))
+
+
+def _failures_by_exception(tasks: Sequence[TaskInfo]) -> list[tuple[str, list[TaskInfo]]]:
+    failed = [task for task in tasks if task.state is State.FAILED]
+    groups = grouped(failed, lambda task: task.exception.partition("(")[0] or task.detail)
+    return list(groups.items())
+
+
+def _worker_order(row: tuple[Namespace, Worker]) -> tuple[str, str, str]:
+    namespace, worker = row
+    name = worker.info.name if worker.info else ""
+    return namespace.path, worker.app, name
+
+
+def _select_tasks(overview: Overview, given: Mapping[str, str], mask: Callable[[str], str]) -> Sequence[TaskInfo]:
+    """Return the tasks that match the query parameters."""
+    tasks = overview.tasks
+    if given["name"]:
+        tasks = overview.by_name.get((given["project"], given["name"]), ())
+
+    filters = {"namespace": given["project"], "key": given["key"], "worker": given["worker"]}
+    for field, wanted in filters.items():
+        if wanted:
+            tasks = [task for task in tasks if getattr(task, field) == wanted]
+
+    tasks = matching(tasks, given["find"], mask)
+    if given["from"] or given["to"] or given["last"]:
+        tasks = _in_period(tasks, given)
+    return tasks
 
 
 def _in_period(tasks: Sequence[TaskInfo], given: Mapping[str, str]) -> Sequence[TaskInfo]:
     """Return the tasks whose state has changed in the `last` period, and between the local times `from` and `to` in `zone`."""
-    if not (given["from"] or given["to"] or given["last"]):
-        return tasks
+    start = 0.0
+    end = math.inf
     try:
         zone = ZoneInfo(given["zone"]) if given["zone"] else UTC
-        moments = (datetime.fromisoformat(given[name]) if given[name] else None for name in ("from", "to"))
-        start, end = (None if each is None else each.replace(tzinfo=each.tzinfo or zone).timestamp() for each in moments)
-        start = max(start or 0, time.time() - parse_duration(given["last"]) if given["last"] else 0)
+        if given["from"]:
+            start = max(start, _parse_time(given["from"], zone))
+        if given["to"]:
+            end = _parse_time(given["to"], zone)
+        if given["last"]:
+            start = max(start, time.time() - parse_duration(given["last"]))
     except (ValueError, KeyError, OSError, OverflowError) as error:
         raise InvalidRequest(f"The period cannot be read: {error}", field="from") from error
-    return [task for task in tasks if start <= task.since and (end is None or task.since <= end)]
+    return [task for task in tasks if start <= task.since <= end]
+
+
+def _parse_time(text: str, default_zone: tzinfo) -> float:
+    moment = datetime.fromisoformat(text)
+    if moment.tzinfo is None:
+        moment = moment.replace(tzinfo=default_zone)
+    return moment.timestamp()
 
 
 def _sorted(tasks: Sequence[TaskInfo], order: str) -> Sequence[TaskInfo]:
     """`order`: a key of `_ORDERS`, with a minus in front for the greatest first.  Tasks without a value come last."""
-    if (value_of := _ORDERS.get(order.removeprefix("-"))) is None:
+    value_of = _ORDERS.get(order.removeprefix("-"))
+    if value_of is None:
         return tasks
-    known = [task for task in tasks if value_of(task) is not None]
-    return sorted(known, key=value_of, reverse=order.startswith("-")) + [task for task in tasks if value_of(task) is None]
+    with_value = [task for task in tasks if value_of(task) is not None]
+    without_value = [task for task in tasks if value_of(task) is None]
+    return sorted(with_value, key=value_of, reverse=order.startswith("-")) + without_value
 
 
 def _find_namespace(overview: Overview, path: str) -> Namespace:
-    found = next((each for each in overview.namespaces if each.path == path), None)
-    if found is None:
-        raise NotFound(f"No Celery app uses the namespace {path or '/'}")
-    return found
+    for namespace in overview.namespaces:
+        if namespace.path == path:
+            return namespace
+    raise NotFound(f"No Celery app uses the namespace {path or '/'}")
 
 
 def _median_latency_s(summary: Summary) -> float:
@@ -248,22 +352,25 @@ def _median(spread: Spread | None) -> float | None:
 
 
 def _chart_curves(tasks: Sequence[TaskInfo], total: Summary) -> Sequence[Curve]:
-    """Return the curves of the last day.  Their large numbers are those of all tasks, as elsewhere on the page."""
-    ended, end = [task for task in tasks if task.state in (State.SUCCEEDED, State.FAILED)], time.time()
+    """Return the curves of the last day.  The headline figure of each covers all tasks, as elsewhere on the page."""
+    ended = [task for task in tasks if task.state in (State.SUCCEEDED, State.FAILED)]
     if not ended:
         return ()
+
+    end = time.time()
     start = max(min(ended[-1].since, end - 60), end - RECENT_S)
     parts = over_time((task for task in ended if task.since >= start), start, end, _CHART_POINTS)
     width_s = (end - start) / _CHART_POINTS
 
     def curve(title: str, unit: str, value_of: Callable[[Summary], float | None], shown: Callable[[Any], str]) -> Curve:
-        values = [((start + at * width_s) * 1000, value_of(part)) for at, part in enumerate(parts)]
+        values = [((start + index * width_s) * 1000, value_of(part)) for index, part in enumerate(parts)]
         value = value_of(total)
-        return replace(curve_of(title, unit, values, shown=shown), now="–" if value is None else shown(value))
+        headline = "–" if value is None else shown(value)
+        return replace(curve_of(title, unit, values, shown=shown), now=headline)
 
     return (
         curve("Runs", "in all", attrgetter("runs"), count),
-        curve("Failures", "in all", lambda each: each.states[State.FAILED], count),
-        curve("Duration", "median", lambda each: _median(each.duration), short_duration),
-        curve("Waiting time", "median", lambda each: _median(each.waiting), short_duration),
+        curve("Failures", "in all", lambda summary: summary.states[State.FAILED], count),
+        curve("Duration", "median", lambda summary: _median(summary.duration), short_duration),
+        curve("Waiting time", "median", lambda summary: _median(summary.waiting), short_duration),
     )

@@ -14,6 +14,7 @@ from coord_celery.console.repairs import Repairs, button_for
 from coord_celery.definition.hashed_keys import SECRET_NAMES
 from coord_celery.monitoring.checks.waits import gate_text
 from coord_celery.monitoring.monitor import matching
+from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import Kind, Repair
 from coord_celery.monitoring.projects import find_projects, read_hidden_names
 from coord_celery.monitoring.snapshot import Reserved, reserved_keys
@@ -24,7 +25,9 @@ from coord_core.console.visit import Visit
 
 _LOT_PATTERN = re.compile(r"(.*)/celery/apps/[^/]+/(?:waiting|refused|waiting-[0-9a-f]{12})")
 #: Maximum numbers of rows: in the table of task types and in the other tables on the "Work" page, and in search results.
-_KIND_ROWS, _ROWS, _SEARCH_ROWS = 200, 15, 20
+_KIND_ROWS = 200
+_ROWS = 15
+_SEARCH_ROWS = 20
 #: Maximum number of rows in each table of the first page.  Those with a problem come first.
 _HOME_ROWS = 10
 _MENU = (MenuItem("/work", "Tasks"), MenuItem("/work/workers", "Workers"), MenuItem("/work/beat", "Schedules"))
@@ -46,44 +49,63 @@ class CeleryPlugin(Plugin):
         return "/celery/" in path
 
     def work_at(self, path: str) -> str:
-        found = paths.resource_at(path) or paths.resource_at(path.rpartition(" ")[0])  # the key of a queue ends with a digest
-        return "" if found is None else f"Celery task {found.task}" + (f", key {found.key}" if found.key else "")
+        resource = paths.resource_at(path) or paths.resource_at(path.rpartition(" ")[0])  # the key of a queue ends with a digest
+        if resource is None:
+            return ""
+        if resource.key:
+            return f"Celery task {resource.task}, key {resource.key}"
+        return f"Celery task {resource.task}"
 
     def owns_lot(self, lot: str) -> bool:
         return _LOT_PATTERN.fullmatch(lot) is not None
 
     def label_of(self, piece_id: str) -> str:
-        return f"a spare call for {paths.task_id_of(piece_id)}" if paths.is_spare(piece_id) else paths.task_id_of(piece_id)
+        task_id = paths.task_id_of(piece_id)
+        if paths.is_spare(piece_id):
+            return f"a spare call for {task_id}"
+        return task_id
 
     def key_in(self, lot: str, lock: str) -> str | None:
-        found = _LOT_PATTERN.fullmatch(lot)
-        return lock.removeprefix(found[1]) if found is not None and lock.startswith(f"{found[1]}/") else None
+        match = _LOT_PATTERN.fullmatch(lot)
+        if match is None:
+            return None
+        namespace = match[1]
+        if not lock.startswith(f"{namespace}/"):
+            return None
+        return lock.removeprefix(namespace)
 
     async def frame(self, visit: Visit) -> Frame:
         async def read(client: AsyncClient) -> Frame:
             projects = await visit.ask(PROJECTS, find_projects, fresh_s=3.0)
-            hidden = await read_hidden_names(client, projects.namespaces) if projects.is_used else set()
-            return Frame(_MENU if projects.is_used else (), hidden | SECRET_NAMES)
+            if not projects.is_used:
+                return Frame(hidden=SECRET_NAMES)
+            hidden = await read_hidden_names(client, projects.namespaces)
+            return Frame(_MENU, hidden | SECRET_NAMES)
 
         return await visit.ask_for_frame("celery frame", read, fresh_s=1.0) or Frame(hidden=SECRET_NAMES)
 
     async def home(self, visit: Visit) -> Home | None:
         overview = await self._pages.overview(visit)
+        if not overview.namespaces:
+            return None
         section = Section("celery/home", shared_context(overview) | {"rows": _HOME_ROWS})
-        return Home(overview.checked, [section], unchecked=overview.unchecked) if overview.namespaces else None
+        return Home(overview.checked, [section], unchecked=overview.unchecked)
 
     async def problems(self, visit: Visit) -> Sequence[WorkProblem]:
-        overview, found = await self._pages.overview(visit), list[WorkProblem]()
-        for each in overview.problems:
-            statement = (
-                f"In {each.namespace}: {each.statement}" if each.namespace and len(overview.namespaces) > 1 else each.statement
-            )
-            link, button = link_to(visit, each), button_for(visit, each.repair)
-            found.append(WorkProblem(each.level, each.kind, statement, each.to_do, link, button, each.changes))
+        overview = await self._pages.overview(visit)
+        problems = []
+        for problem in overview.problems:
+            statement = problem.statement
+            if problem.namespace and len(overview.namespaces) > 1:
+                statement = f"In {problem.namespace}: {statement}"
+            link = link_to(visit, problem)
+            button = button_for(visit, problem.repair) if problem.repair else None
+            problems.append(WorkProblem(problem.level, problem.kind, statement, problem.to_do, link, button, problem.changes))
+
         if overview.loaded < 1:
             to_do = f"The console has read {overview.loaded:.0%} of Celery's events. This page follows by itself"
-            found.append(WorkProblem("notice", Kind.UNKNOWN, "Lost tasks are not known yet", to_do, visit.link("/work")))
-        return found
+            problems.append(WorkProblem("notice", Kind.UNKNOWN, "Lost tasks are not known yet", to_do, visit.link("/work")))
+        return problems
 
     async def metrics(self, visit: Visit) -> Sequence[Metric]:
         return metrics_of(await self._pages.overview(visit))
@@ -92,58 +114,86 @@ class CeleryPlugin(Plugin):
         overview = await self._pages.overview(visit)
         if not overview.namespaces:
             return ()
-        gates = [
-            (each, *gate, gate_text(gate[0].path, each.path)) for each in overview.namespaces for gate in each.waiting_by_gate()
-        ]
-        facts = {
+
+        gates = []
+        for namespace in overview.namespaces:
+            for gate, count, tasks in namespace.waiting_by_gate():
+                gates.append((namespace, gate, count, tasks, gate_text(gate.path, namespace.path)))
+
+        context = {
             **shared_context(overview),
             "kinds": sorted(overview.summaries.items())[:_KIND_ROWS],
             "running": overview.by_state.get(State.RUNNING, ())[::-1][:_ROWS],
-            "gates": sorted(gates, key=lambda each: -each[2]),
-            "workers": sum(len(each.snapshot.workers) for each in overview.namespaces),
+            "gates": sorted(gates, key=lambda row: -row[2]),
+            "workers": sum(len(namespace.snapshot.workers) for namespace in overview.namespaces),
             "rows": _ROWS,
         }
-        return [Section("celery/work", facts)]
+        return [Section("celery/work", context)]
 
     async def search(self, visit: Visit, text: str) -> Sequence[Section]:
         overview = await self._pages.overview(visit)
-        found = matching(overview.tasks, text, visit.mask)
-        facts = {**shared_context(overview), "text": text, "tasks": found[:_SEARCH_ROWS], "total": len(found)}
-        return [Section("celery/found", facts)] if found or overview.loaded < 1 else []
+        tasks = matching(overview.tasks, text, visit.mask)
+        is_loading = overview.loaded < 1
+        if not tasks and not is_loading:
+            return []
+        context = {**shared_context(overview), "text": text, "tasks": tasks[:_SEARCH_ROWS], "total": len(tasks)}
+        return [Section("celery/found", context)]
 
     async def lock(self, visit: Visit, path: str, labels: Sequence[str]) -> LockNotes:
         resource = paths.resource_at(path)
         if resource is None:
             return await self._notes_on_shared_limit(visit, path, labels)
 
-        async def read(client: AsyncClient) -> list[Reserved]:
-            return [each async for each in reserved_keys(client, f"{path.rpartition('/')[0]}/")]
+        async def read_reservations(client: AsyncClient) -> list[Reserved]:
+            return [reserved async for reserved in reserved_keys(client, f"{path.rpartition('/')[0]}/")]
 
-        queued = [each for each in await visit.ask(("queued for", path), read) if each.queued.task_id not in labels]
-        links = {
-            label: visit.link("/work/task", project=resource.namespace, id=label) for label in labels if label and " " not in label
-        }
-        repairs = [Repair("free", path, each.queued.task_id) for each in queued if each.resource.part == "queued"][:1]
-        instead_of_break = ""
-        if resource.part == "lock" and (holder := await visit.ask(("holder", path), lambda client: client.lock(path).holder())):
-            repairs = [Repair("free", path, holder.owner.label)]
-            instead_of_break = "free the key"
-        buttons = list(filter(None, (button_for(visit, each) for each in repairs if resource.part == "lock")))
-        if resource.part == "permits":
-            buttons += (await self._notes_on_shared_limit(visit, path, ())).buttons
+        reservations = await visit.ask(("queued for", path), read_reservations)
+        queued = [reserved for reserved in reservations if reserved.queued.task_id not in labels]
         sections = [Section("celery/queued", {"keys": queued})] if queued else []
-        return LockNotes(links, sections, buttons, instead_of_break=instead_of_break)
+
+        links = {}
+        for label in labels:
+            if label and " " not in label:
+                links[label] = visit.link("/work/task", project=resource.namespace, id=label)
+
+        if resource.part == "permits":
+            limit_notes = await self._notes_on_shared_limit(visit, path, labels=())
+            return LockNotes(links, sections, limit_notes.buttons)
+        if resource.part != "lock":
+            return LockNotes(links, sections)
+
+        # Offer to free the key from the lock's holder, or else from the task that has reserved it.
+        holder = await visit.ask(("holder", path), lambda client: client.lock(path).holder())
+        if holder:
+            button = button_for(visit, Repair("free", path, holder.owner.label))
+            return LockNotes(links, sections, [button], instead_of_break="free the key")
+        for reserved in queued:
+            if reserved.resource.part == "queued":
+                button = button_for(visit, Repair("free", path, reserved.queued.task_id))
+                return LockNotes(links, sections, [button])
+        return LockNotes(links, sections)
 
     async def _notes_on_shared_limit(self, visit: Visit, path: str, labels: Sequence[str]) -> LockNotes:
-        """Any lock can be a `Limit`, which other programs take, too."""
-        links, buttons = dict[str, str](), list[Button | None]()
+        """Return the notes for a lock that may be a `Limit`.  Its holders can be tasks or other programs."""
+        links = {}
+        buttons = []
         with suppress(errors.CoordError):
             overview = await self._pages.overview(visit, first_s=_LINKS_TIMEOUT_S)
-            for each in (each for each in overview.namespaces if path.startswith(f"{each.path}/")):
-                known = (label for label in labels if (each.path, label) in overview.by_id)
-                links |= {label: visit.link("/work/task", project=each.path, id=label) for label in known}
-                if any(gate.path == path for limit in each.limits for gate in limit.paused):
-                    buttons.append(button_for(visit, Repair("resume", path)))
-                elif any(limit.info.is_shared and each.path + limit.info.path == path for limit in each.limits):
-                    buttons.append(Button("Pause…", visit.link("/work/pause", name=path), path))
-        return LockNotes(links, buttons=list(filter(None, buttons)))
+            for namespace in overview.namespaces:
+                if not path.startswith(f"{namespace.path}/"):
+                    continue
+                for label in labels:
+                    if (namespace.path, label) in overview.by_id:
+                        links[label] = visit.link("/work/task", project=namespace.path, id=label)
+                if button := _pause_or_resume_button(visit, namespace, path):
+                    buttons.append(button)
+        return LockNotes(links, buttons=buttons)
+
+
+def _pause_or_resume_button(visit: Visit, namespace: Namespace, path: str) -> Button | None:
+    for limit in namespace.limits:
+        if any(gate.path == path for gate in limit.paused):
+            return button_for(visit, Repair("resume", path))
+    if namespace.shared_limit_at(path) is not None:
+        return Button("Pause…", visit.link("/work/pause", name=path), path)
+    return None

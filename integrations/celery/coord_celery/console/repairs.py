@@ -32,9 +32,7 @@ _BUTTONS = {"resume": "Resume…", "free": "Free the key…", "run": "Run now…
 _SUBJECTS = {"resume": "subject", "free": "task", "run": "entry"}
 
 
-def button_for(visit: Visit, repair: Repair | None) -> Button | None:
-    if repair is None:
-        return None
+def button_for(visit: Visit, repair: Repair) -> Button:
     link = visit.link(f"/work/{repair.action}", name=repair.path, **{_SUBJECTS[repair.action]: repair.subject})
     return Button(_BUTTONS[repair.action], link, repair.path)
 
@@ -46,10 +44,8 @@ class Repairs:
         self.routes: list[Route] = [operator_route(f"/work/{name}", propose) for name, propose in proposals.items()]
 
     async def _pause(self, visit: Visit) -> Proposal:
-        path, found = visit.given("name"), await self._pages.overview(visit)
-        limits = (limit for each in found.namespaces for limit in each.limits if each.path + limit.info.path == path)
-        if (limit := next((limit for limit in limits if limit.info.is_shared), None)) is None:
-            raise errors.NotFound(f"No worker has reported a `Limit` at {path}")
+        path = visit.given("name")
+        limit = await self._find_shared_limit(visit, path)
 
         async def act(choices: Mapping[str, str], _reason: str) -> str:
             seconds = parse_duration(choices["duration"])
@@ -57,20 +53,26 @@ class Repairs:
             return f"The limit {limit.info.name} was paused for {duration(seconds)}."
 
         return Proposal(
-            f"Pause the limit {limit.info.name}?",
-            (
+            question=f"Pause the limit {limit.info.name}?",
+            consequences=(
                 f"No task with this limit starts: {', '.join(limit.info.tasks)}. Running tasks go on.",
                 "New calls wait in the cluster, unless their options say otherwise. They start when the pause ends, or you resume.",
             ),
-            "Pause the limit",
-            command_line("celery coord pause", limit.info.name, next(iter(_DURATIONS))),
-            visit.link("/"),
-            act,
-            "Pause",
-            visit.client.namespace + path,
-            (Choice("duration", "For", _DURATIONS),),
+            button="Pause the limit",
+            command=command_line("celery coord pause", limit.info.name, next(iter(_DURATIONS))),
+            back=visit.link("/"),
+            act=act,
+            request="Pause",
+            about=visit.client.namespace + path,
+            choices=(Choice("duration", "For", _DURATIONS),),
             command_note=APP_NOTE,
         )
+
+    async def _find_shared_limit(self, visit: Visit, path: str) -> LimitState:
+        for namespace in (await self._pages.overview(visit)).namespaces:
+            if limit := namespace.shared_limit_at(path):
+                return limit
+        raise errors.NotFound(f"No worker has reported a `Limit` at {path}")
 
     async def _resume(self, visit: Visit) -> Proposal:
         path = visit.given("name")
@@ -83,33 +85,40 @@ class Repairs:
                 await visit.client.semaphore(path, 1).set_limit(None)
             return f"The limit {gate_text(path, namespace)} was resumed."
 
+        if gate.is_stopped:
+            effect = "The limit of 0 is removed, so the limit in the tasks' code applies again."
+            request = "SemaphoreSetLimit"
+        else:
+            effect = "The pause ends."
+            request = "Pause"
+        command_note = APP_NOTE if limit.info.is_shared else "This is a line of Python."
+
         return Proposal(
-            f"Resume {gate_text(path, namespace)}?",
-            (
-                "The limit of 0 is removed, so the limit in the tasks' code applies again."
-                if gate.is_stopped
-                else "The pause ends.",
+            question=f"Resume {gate_text(path, namespace)}?",
+            consequences=(
+                effect,
                 f"{plural(waiting, 'task waits', 'tasks wait')} for it. Tasks start as fast as their limits allow.",
             ),
-            "Resume",
-            resume_command(limit, gate, key, program="celery"),
-            visit.link("/"),
-            act,
-            "SemaphoreSetLimit" if gate.is_stopped else "Pause",
-            f"{visit.client.namespace}{path}, resumed",
-            command_note=APP_NOTE if limit.info.is_shared else "This is a line of Python.",
+            button="Resume",
+            command=resume_command(limit, gate, key, program="celery"),
+            back=visit.link("/"),
+            act=act,
+            request=request,
+            about=f"{visit.client.namespace}{path}, resumed",
+            command_note=command_note,
         )
 
     async def _find_paused(self, visit: Visit, path: str) -> tuple[str, LimitState, Gate, str, int]:
-        for each in (await self._pages.overview(visit)).namespaces:
-            for limit in each.limits:
+        for namespace in (await self._pages.overview(visit)).namespaces:
+            for limit in namespace.limits:
                 for gate, key, waiting in limit.gates:
                     if gate.path == path and gate in limit.paused:
-                        return each.path, limit, gate, key, waiting
+                        return namespace.path, limit, gate, key, waiting
         raise errors.NotFound(f"{path} is not paused")
 
     async def _run_now(self, visit: Visit) -> Proposal:
-        path, name = visit.given("name"), visit.given("entry")
+        path = visit.given("name")
+        name = visit.given("entry")
         await find_entry(visit.client, path, name)
         state = await self._find_state(visit, path, name)
         refusal = ""
@@ -141,8 +150,8 @@ class Repairs:
         )
 
     async def _find_state(self, visit: Visit, path: str, name: str) -> EntryState:
-        for each in (await self._pages.overview(visit)).namespaces:
-            for state in each.entries.get(path, ()):
+        for namespace in (await self._pages.overview(visit)).namespaces:
+            for state in namespace.entries.get(path, ()):
                 if state.entry.name == name:
                     return state
         raise errors.NotFound(f"The console has not read the entry {name} yet")
@@ -150,25 +159,29 @@ class Repairs:
 
 async def _free_key(visit: Visit) -> Proposal:
     """Free the key of one task, so that a page that is out of date cannot hit the next one."""
-    path, task_id, client = visit.given("name"), visit.given("task"), visit.client
+    client = visit.client
+    path = visit.given("name")
+    task_id = visit.given("task")
     resource = paths.resource_at(path)
     if resource is None or resource.part != "lock":
         raise errors.InvalidRequest(f"{path} is not the lock of a singleton task", field="name")
+
     holder = await client.lock(path).holder()
-    holder = holder if holder is not None and holder.owner.label == task_id else None
+    if holder is not None and holder.owner.label != task_id:
+        holder = None
     keys = reserved_keys(client, f"{path.removesuffix('lock')}queued")
-    reserved = [each async for each in keys if each.queued.task_id == task_id]
-    if holder is None and not reserved:
+    reservations = [reserved async for reserved in keys if reserved.queued.task_id == task_id]
+    if holder is None and not reservations:
         raise errors.NotFound(f"The task {task_id} does not have this key any more")
 
     async def act(_choices: Mapping[str, str], reason: str) -> str:
         if holder is not None:
             with suppress(errors.NotHolder):  # it has just ended
-                await AsyncDistributedLock(core_of(client), path, await visitor_as_owner(visit)).break_(
-                    holder.token, reason, wait=True
-                )
-        for each in reserved:
-            if not await clear_reservation(client, each) and holder is None:
+                lock = AsyncDistributedLock(core_of(client), path, await visitor_as_owner(visit))
+                await lock.break_(holder.token, reason, wait=True)
+        for reserved in reservations:
+            is_cleared = await clear_reservation(client, reserved)
+            if not is_cleared and holder is None:
                 raise errors.NotFound(f"The task {task_id} does not have this key any more")
         return f"The task {task_id} no longer has the key of {gate_text(path, resource.namespace)}."
 
@@ -178,6 +191,9 @@ async def _free_key(visit: Visit) -> Proposal:
             "Do this if its message is lost. If it is not, the task still runs, but never beside another one with its key.",
         )
         command = command_line("celery coord queue clear", resource.task, resource.key or "*")
+        command_note = APP_NOTE
+        button = "Free the key"
+        request = "ValueSet"
     else:
         consequences = (
             f"The task {task_id} is stopped, as its option on_lost says, and fails. The next task with this key starts when it has "
@@ -186,14 +202,18 @@ async def _free_key(visit: Visit) -> Proposal:
             "may then run beside the next one.",
         )
         command = f"{command_line('coord locks break', path)} --token {holder.token} --wait --reason REASON"
+        command_note = ""
+        button = "Stop the task and free the key"
+        request = "LockBreak"
+
     return Proposal(
-        f"Free the key of {gate_text(path, resource.namespace)}?",
-        consequences,
-        "Free the key" if holder is None else "Stop the task and free the key",
-        command,
-        visit.link("/locks/show", name=path),
-        act,
-        "ValueSet" if holder is None else "LockBreak",
-        f"{client.namespace}{path}, task {task_id}",
-        command_note=APP_NOTE if holder is None else "",
+        question=f"Free the key of {gate_text(path, resource.namespace)}?",
+        consequences=consequences,
+        button=button,
+        command=command,
+        back=visit.link("/locks/show", name=path),
+        act=act,
+        request=request,
+        about=f"{client.namespace}{path}, task {task_id}",
+        command_note=command_note,
     )
