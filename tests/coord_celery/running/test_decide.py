@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from coord_celery import CoordUnavailable, Limit, LimitedOptions, SingletonConflict, SingletonOptions
 from coord_celery.definition.needs import Use, demand_of
-from coord_celery.running.decide import Action, Blocker, BlockerKind, Message, decide, requeue, when_queue_is_full
+from coord_celery.running.decide import Action, Blocker, BlockerKind, Message, Outcome, decide, requeue, when_queue_is_full
 
 CRM = Limit("crm", limit=5)
 NEW = Message("me", "k", now=1000.0)
@@ -183,3 +183,14 @@ def test_own_key_is_the_same_tenant_in_all_tasks():
     recipient = Limit("recipient", rate_limit="9/s", key="{to}")
     options = LimitedOptions(limit=4, key="{team}", limits=[recipient])
     assert demand(Use(recipient, "x"), key="a", options=options).group == demand(Use(TEAM, "a"), name="other").group
+
+
+def test_failure_raises_an_error_that_is_falsy():
+    """An exception with a length can be empty, such as one that lists errors of a validation."""
+
+    class ValidationErrors(Exception):
+        def __len__(self):
+            return 0
+
+    with pytest.raises(ValidationErrors):
+        Outcome(Action.FAIL, error=ValidationErrors()).get()

@@ -72,7 +72,7 @@ class Outcome:
         """Return or raise what Celery gets instead of the body's result.  Never `Retry`, which monitors count as a failure."""
         if self.action is Action.RETURN:
             return self.value
-        if self.error:
+        if self.error is not None:
             raise self.error
         raise Ignore(self.reason or f"it waits for {self.path}")
 
