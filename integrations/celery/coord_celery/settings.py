@@ -22,7 +22,6 @@ import difflib
 import logging
 import math
 import os
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -113,45 +112,62 @@ class Settings:
         """Return the app's settings.  Raises `ImproperlyConfigured`, which names the invalid setting."""
         warn_of_misspelt(app.conf)
         _check_overrides(app)
-        hash_setting(app)
+        hash_setting(app)  # raises if the setting is invalid
+
         try:
             url = _url(app.conf)
             ttl_ms = parse_url(url).ttl_ms
         except errors.InvalidUrl as error:
             others = [name for name in ("coord_namespace", "coord_session_ttl") if app.conf.get(name) is not None]
             raise misconfigured(f"{' or '.join(['coord_url', *others])}: {error}", app.conf) from error
-        margin_s = _margin_s(app.conf, app.conf.get("coord_lease_margin"), ttl_ms / 1000)
-        for fault in _margin_errors(ttl_ms / 1000, margin_s):
-            raise misconfigured(fault, app.conf)
-        transport = app.conf.get("broker_transport_options") or {}
-        default_s = SQS_VISIBILITY_TIMEOUT_S if transport.get("predefined_queues") else VISIBILITY_TIMEOUT_S
-        events_topic = str(app.conf.get("coord_events_topic") or "")
-        return cls(url, margin_s, Project.of(app), float(transport.get("visibility_timeout") or default_s), events_topic)
+
+        return cls(
+            url=url,
+            lease_margin_s=_lease_margin_s(app.conf, ttl_s=ttl_ms / 1000),
+            project=Project.of(app),
+            visibility_timeout_s=_visibility_timeout_s(app.conf),
+            events_topic=str(app.conf.get("coord_events_topic") or ""),
+        )
 
 
 def _check_overrides(app: Celery) -> None:
-    """Raise `ImproperlyConfigured` if a test has set servers of its own, and Celery ignores them: it would use the project's.
+    """Raise `ImproperlyConfigured` if Celery ignores the servers that a test has set.  The test would use the project's servers.
 
-    A test is known by its embedded node, or its broker in memory.  Other programs may have defaults that they mean to be ignored.
+    An app counts as a test if it has an embedded node, or a broker in memory.  Other programs get only a warning, because they may
+    set defaults that are meant to be overridden.
     """
     conf = app.conf.finalize()
     url = conf.changes.get("coord_url")
     broker = conf.changes.get("broker_url")
     is_in_memory = str(broker).startswith("memory:") and not is_default_broker(app, broker)
     is_embedded = str(url).startswith("coord+embedded:")
-    ignored = {}
-    if url and url != conf.get("coord_url"):
-        ignored["coord_url"] = prefixed(conf, "coord_url")
-    if is_in_memory and url and not str(conf.broker_write_url).startswith("memory:"):
-        variables = [name for name in ("CELERY_BROKER_WRITE_URL", "CELERY_BROKER_URL") if os.environ.get(name)]
-        setting = real_name(conf, "broker_write_url" if conf.get("broker_write_url") else "broker_url")
-        ignored["broker_url"] = f"the environment variable {variables[0]}" if variables else setting
-    what = "; ".join(f"app.conf.{name} has no effect, because Celery prefers {other}" for name, other in ignored.items())
-    if ignored and (is_embedded or is_in_memory):
-        raise ImproperlyConfigured(f"coord: {what}.  In tests, use `with coord_celery.testing.without_servers(app):` instead")
-    if ignored and what not in _logged_warnings:
-        _logged_warnings.add(what)
-        logger.warning("%s", what)
+    if not url:
+        return
+
+    overrides = {}
+    if url != conf.get("coord_url"):
+        overrides["coord_url"] = prefixed(conf, "coord_url")
+    if is_in_memory and not str(conf.broker_write_url).startswith("memory:"):
+        overrides["broker_url"] = _source_of_broker_url(conf)
+    if not overrides:
+        return
+
+    problem = "; ".join(f"app.conf.{name} has no effect, because Celery prefers {other}" for name, other in overrides.items())
+    if is_embedded or is_in_memory:
+        raise ImproperlyConfigured(f"coord: {problem}.  In tests, use `with coord_celery.testing.without_servers(app):` instead")
+    if problem not in _logged_warnings:
+        _logged_warnings.add(problem)
+        logger.warning("%s", problem)
+
+
+def _source_of_broker_url(conf: Any) -> str:
+    """Name the environment variable or the setting from which Celery takes the broker that it publishes to."""
+    for variable in ("CELERY_BROKER_WRITE_URL", "CELERY_BROKER_URL"):
+        if os.environ.get(variable):
+            return f"the environment variable {variable}"
+    if conf.get("broker_write_url"):
+        return real_name(conf, "broker_write_url")
+    return real_name(conf, "broker_url")
 
 
 def _url(conf: Any) -> str:
@@ -161,56 +177,88 @@ def _url(conf: Any) -> str:
         raise misconfigured(f'coord_url is not set; set it to the nodes of your cluster, such as "{_EXAMPLE_URL}"', conf)
     if not isinstance(url, str):
         raise misconfigured(f"coord_url must be text, not {type(url).__name__}", conf)
+
     base, _, query = url.partition("?")
     options = [option for option in query.split("&") if option]
-    namespace, ttl_s = conf.get("coord_namespace"), conf.get("coord_session_ttl")
-    scheme, _, rest = base.partition("://")
+
+    namespace = conf.get("coord_namespace")
     if namespace:
         if not isinstance(namespace, str):
             raise misconfigured(f"coord_namespace must be text, not {type(namespace).__name__}", conf)
         parse_url(base)  # Validate the URL's own path before it is replaced, because it may contain misplaced options.
         check_namespace(namespace)
-    if namespace and scheme.lower() == "coord+embedded":  # the path of this URL is a directory, not a namespace
-        options = [option for option in options if not option.startswith("namespace=")] + [f"namespace={namespace.strip('/')}"]
-    elif namespace:
-        base = f"{scheme}://{rest.partition('/')[0]}/{namespace.strip('/')}"
-    if ttl_s is not None:
-        ttl_ms = round(_parse_seconds(conf, "coord_session_ttl", ttl_s) * 1000)
-        options = [option for option in options if not option.startswith("ttl=")] + [f"ttl={ttl_ms}ms"]
-    return f"{base}?{'&'.join(options)}" if options else base
+
+        namespace = namespace.strip("/")
+        scheme, _, rest = base.partition("://")
+        if scheme.lower() == "coord+embedded":  # the path of this URL is a directory, not a namespace
+            options = _with_option(options, "namespace", namespace)
+        else:
+            authority = rest.partition("/")[0]
+            base = f"{scheme}://{authority}/{namespace}"
+
+    ttl = conf.get("coord_session_ttl")
+    if ttl is not None:
+        ttl_ms = round(_parse_seconds(conf, "coord_session_ttl", ttl) * 1000)
+        options = _with_option(options, "ttl", f"{ttl_ms}ms")
+
+    if not options:
+        return base
+    return f"{base}?{'&'.join(options)}"
 
 
-def _margin_s(conf: Any, value: Any, ttl_s: float) -> float:
-    """Return the margin.  The default fits each TTL, also the short ones of tests."""
-    return min(MARGIN_S, ttl_s / 3) if value is None else _parse_seconds(conf, "coord_lease_margin", value)
+def _with_option(options: list[str], name: str, value: str) -> list[str]:
+    """Return the options of a URL, with this one in place of any that has the same name."""
+    others = [option for option in options if not option.startswith(f"{name}=")]
+    return [*others, f"{name}={value}"]
+
+
+def _lease_margin_s(conf: Any, *, ttl_s: float) -> float:
+    """Return the validated `coord_lease_margin`.  The default fits each TTL, also the short ones of tests."""
+    setting = conf.get("coord_lease_margin")
+    if setting is None:
+        margin_s = min(MARGIN_S, ttl_s / 3)
+    else:
+        margin_s = _parse_seconds(conf, "coord_lease_margin", setting)
+
+    if not 0 < margin_s <= ttl_s / 3:
+        raise misconfigured(
+            f"coord_lease_margin ({margin_s:g} s) must be above 0 and at most a third of coord_session_ttl ({ttl_s:g} s);"
+            " otherwise one late renewal would kill every running singleton task",
+            conf,
+        )
+    return margin_s
+
+
+def _visibility_timeout_s(conf: Any) -> float:
+    transport_options = conf.get("broker_transport_options") or {}
+    if timeout := transport_options.get("visibility_timeout"):
+        return float(timeout)
+    if transport_options.get("predefined_queues"):
+        return SQS_VISIBILITY_TIMEOUT_S
+    return VISIBILITY_TIMEOUT_S
 
 
 def _parse_seconds(conf: Any, setting: str, value: Any) -> float:
-    found = seconds(value)
+    duration_s = seconds(value)
     if isinstance(value, str):  # for example, from an environment variable
         with suppress(ValueError):
-            found = parse_duration(value)
-    if not math.isfinite(found):
+            duration_s = parse_duration(value)
+    if not math.isfinite(duration_s):
         raise misconfigured(f"{setting} must be a number of seconds, a timedelta, or text such as '15s', not {value!r}", conf)
-    return found
-
-
-def _margin_errors(ttl_s: float, margin_s: float) -> Iterator[str]:
-    if not 0 < margin_s <= ttl_s / 3:
-        yield (
-            f"coord_lease_margin ({margin_s:g} s) must be above 0 and at most a third of coord_session_ttl ({ttl_s:g} s);"
-            " otherwise one late renewal would kill every running singleton task"
-        )
+    return duration_s
 
 
 def warn_of_misspelt(conf: Any) -> None:
     """Warn once of each setting whose name is a near miss of one of ours.  Celery accepts every name."""
-    for given in conf:
-        name = given.lower()
-        name = name[max(name.find("coord_"), 0) :]  # strip a prefix, as in Django's CELERY_COORD_URL
-        if not name.startswith("coord_") or name in SETTINGS or given in _logged_warnings:
+    for setting in conf:
+        name = setting.lower()
+        if "coord_" not in name:
             continue
-        near = difflib.get_close_matches(name, SETTINGS, n=1, cutoff=_MISSPELLING_CUTOFF)
-        if near:
-            _logged_warnings.add(given)
-            logger.warning("the setting %s has no effect; did you mean %s?", given, real_name(conf, near[0]))
+        name = name[name.index("coord_") :]  # strip a prefix, as in Django's CELERY_COORD_URL
+        if name in SETTINGS or setting in _logged_warnings:
+            continue
+
+        matches = difflib.get_close_matches(name, SETTINGS, n=1, cutoff=_MISSPELLING_CUTOFF)
+        if matches:
+            _logged_warnings.add(setting)
+            logger.warning("the setting %s has no effect; did you mean %s?", setting, real_name(conf, matches[0]))

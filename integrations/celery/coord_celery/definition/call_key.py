@@ -1,7 +1,9 @@
-"""The key of a call, which decides what calls are the same work.
+"""The key of a call.  Calls with the same key count as the same work.
 
 Rule: a key is calculated from the arguments as the worker gets them.  The publisher has the caller's objects, so it passes them
-through the serializer first.  Rule: two calls never have one key because an argument was not found: then all arguments are the key.
+through the serializer first.
+
+Rule: if the key needs an argument that is not found, all arguments are the key.  Otherwise different calls could share a key.
 
 `parameters.py` finds the arguments by name, so that `f(1)` and `f(a=1)` have the same key.  `values.py` makes text of them.
 `hashed_keys.py` can replace that text with a digest.
@@ -46,14 +48,17 @@ KeyFunction = Callable[..., str | int | UUID]
 #: A function that returns the tenant of a call, given its headers; None or "" if there is no tenant.
 TenantOf = Callable[[Mapping[str, Any]], object]
 
-#: The header of tenant-schemas-celery, and the class that adds it to each message.
-_SCHEMA_HEADER, _SCHEMA_APP = "_schema_name", "tenant_schemas_celery.app"
+#: The header of tenant-schemas-celery, and the module of the app class that adds it to each message.
+_SCHEMA_HEADER = "_schema_name"
+_SCHEMA_APP = "tenant_schemas_celery.app"
 
 #: The serializers that change neither text, numbers and None, nor the order of keyword arguments.
 _EXACT_SERIALIZERS = ("json", "pickle", "msgpack")
 
 #: Finds the name of a secret in a key that `_join_arguments` has made.
 _SECRET_ARGUMENT = re.compile(rf"(?:^|,)({'|'.join(sorted(SECRET_NAMES))})=")
+
+_PASS_BY_NAME_HINT = "pass the argument by name, or give a function of the call's arguments as key"
 
 
 class Keyed(Protocol):
@@ -75,7 +80,7 @@ class KeyedByTenant(Keyed, Protocol):
 
 
 class _NotFoundError(Exception):
-    """The key needs the argument with this name, and it is unknown which one that is."""
+    """The key needs the argument with this name, but its place in the call is unknown."""
 
 
 class _UnknownArgument:
@@ -107,19 +112,18 @@ def call_key(
     try:
         if key is not None:
             return _key_of_option(key, parameters, args, kwargs)
+        if unique_on:
+            places = parameters().places(args, kwargs)
+            sources = _unique_on_arguments(places, unique_on, task_name)
+            return _join_arguments(sources, args, kwargs)
         if unique_on is not None:
-            return (
-                _join_arguments(_unique_on_arguments(parameters().places(args, kwargs), unique_on, task_name), args, kwargs)
-                if unique_on
-                else GLOBAL_KEY
-            )
+            return GLOBAL_KEY
     except _NotFoundError as error:
-        _warn_once(
-            task_name,
-            f"its key needs the argument {error}, which was not found in a call, so all arguments are the key",
-            _PASS_BY_NAME_HINT,
-        )
-    return _join_arguments(parameters().places(args, kwargs).whole, args, kwargs)
+        problem = f"its key needs the argument {error}, which was not found in a call, so all arguments are the key"
+        _warn_once(task_name, problem, remedy=_PASS_BY_NAME_HINT)
+
+    places = parameters().places(args, kwargs)
+    return _join_arguments(places.whole, args, kwargs)
 
 
 def limit_key(
@@ -162,57 +166,74 @@ def secrets_in_key(
         return _SECRET_ARGUMENT.findall(key)
     if isinstance(option, str):
         return SECRET_NAMES & template_fields(option)
-    whole = parameters().places(args, kwargs).whole
-    values = {name: value_of(whole[name], args, kwargs) for name in SECRET_NAMES.intersection(whole)}
-    return [name for name, value in values.items() if isinstance(value, str) and value and value in key]
+
+    # A key function does not show which arguments it uses, so search the key for their values.
+    sources = parameters().places(args, kwargs).whole
+    names = []
+    for name in SECRET_NAMES.intersection(sources):
+        value = value_of(sources[name], args, kwargs)
+        if not isinstance(value, str) or not value:
+            continue
+        if value in key:
+            names.append(name)
+    return names
 
 
 def stored_key(task: Keyed, key: str) -> str:
     """Return a task's own key as the cluster gets it.  The key that all calls share is never hashed."""
-    return key if key == GLOBAL_KEY else hashed(task.app, key)
-
-
-_PASS_BY_NAME_HINT = "pass the argument by name, or give a function of the call's arguments as key"
+    if key == GLOBAL_KEY:
+        return key
+    return hashed(task.app, key)
 
 
 @functools.lru_cache(maxsize=1024)
-def _warn_once(task_name: str, what: str, remedy: str) -> None:
+def _warn_once(task_name: str, problem: str, *, remedy: str) -> None:
     """Log a warning, once for each task."""
-    logger.warning("Task %s: %s: %s", task_name, what, remedy)
+    logger.warning("Task %s: %s: %s", task_name, problem, remedy)
 
 
 def _find_argument(places: Places, name: str) -> Source:
     with contextlib.suppress(KeyError):
-        if (source := places.find(name)) is not None:
+        source = places.find(name)
+        if source is not None:
             return source
     raise _NotFoundError(name)
 
 
 def _unique_on_arguments(places: Places, names: tuple[str, ...], task_name: str) -> dict[str, Source]:
     """Return the arguments that `unique_on` names.  A keyword argument that the call does not have counts as None."""
-    found: dict[str, Source] = {}
+    sources: dict[str, Source] = {}
     for name in names:
-        with contextlib.suppress(KeyError):
-            found[name] = source = places.find(name)
-            if source is None:
-                raise _NotFoundError(name)
-            if isinstance(source, Default) and not places.is_declared(name):
-                # Leave the default out, so that the key matches that of workers that do not inspect decorators without
-                # `functools.wraps`.
-                found[name] = Default(None)
-    if not found:
-        what = f"a call has none of the arguments in unique_on={names!r}, and all such calls are duplicates of each other"
-        _warn_once(task_name, what, "check the names")
-    return {name: found.get(name) or Default(None) for name in names}
+        try:
+            source = places.find(name)
+        except KeyError:
+            continue
+        if source is None:
+            raise _NotFoundError(name)
+        if isinstance(source, Default) and not places.is_declared(name):
+            # Leave the default out, so that the key matches that of workers that do not inspect decorators without
+            # `functools.wraps`.
+            source = Default(None)
+        sources[name] = source
+
+    if not sources:
+        problem = f"a call has none of the arguments in unique_on={names!r}, and all such calls are duplicates of each other"
+        _warn_once(task_name, problem, remedy="check the names")
+    return {name: sources.get(name) or Default(None) for name in names}
 
 
 def _join_arguments(sources: Mapping[str, Source], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the key that these arguments make, such as `user_id=1,mode="full"`."""
     texts = []
     for name, source in sources.items():
         value = value_of(source, args, kwargs)
-        is_default = isinstance(source, Default) or (isinstance(source, Given) and _is_same(value, source.default))
-        if is_default and isinstance(source, Given) and source.of_wrapper:
-            continue  # leave the argument out, so that a call without it has the same key
+        if isinstance(source, Given):
+            is_default = _is_same(value, source.default)
+            if is_default and source.of_wrapper:
+                continue  # leave the argument out, so that a call without it has the same key
+        else:
+            is_default = isinstance(source, Default)
+
         try:
             texts.append(f"{name}={text_of(value, objects=not is_default)}")
         except TypeError as error:
@@ -237,58 +258,81 @@ def _call_function(
         return function(*args, **kwargs)
     result = _call_key_function(function, parameters().places(args, kwargs), args, kwargs)
     if isinstance(result, _UnknownArgument):
-        repr(result)
+        result._raise_not_found()
     return result
 
 
 def _key_of_function(key: KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    named = _call_function(key, parameters, args, kwargs)
-    if isinstance(named, str):
-        return without_process_details(named, (*args, *kwargs.values()))
-    if isinstance(named, bool) or not isinstance(named, int | UUID):
-        raise TypeError(f"the function given as key=... must return a str, an int or a UUID, not {type(named).__name__}")
-    return text_of(named).strip('"')
+    result = _call_function(key, parameters, args, kwargs)
+    if isinstance(result, str):
+        return without_process_details(result, (*args, *kwargs.values()))
+    if isinstance(result, bool) or not isinstance(result, int | UUID):
+        raise TypeError(f"the function given as key=... must return a str, an int or a UUID, not {type(result).__name__}")
+    return text_of(result).strip('"')
 
 
 def _call_key_function(key: KeyFunction, places: Places, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Call a key function with the arguments as they are, unless its parameters are those of the body behind a wrapper."""
-    if places.moved and not places.moved.isdisjoint(enumerate(key.__code__.co_varnames[: key.__code__.co_argcount])):
-        return _call_by_name(key, places, args, kwargs)
+    if places.moved:
+        positional_names = key.__code__.co_varnames[: key.__code__.co_argcount]
+        if places.moved.intersection(enumerate(positional_names)):
+            return _call_by_name(key, places, args, kwargs)
+
     try:
         return key(*args, **kwargs)
     except TypeError as error:
-        if error.__traceback__ is None or error.__traceback__.tb_next is not None:  # the error comes from inside the key function
+        # If the arguments do not fit the signature, the traceback has no frame of the key function.
+        is_signature_mismatch = error.__traceback__ is not None and error.__traceback__.tb_next is None
+        if not is_signature_mismatch:
             raise
     return _call_by_name(key, places, args, kwargs)
 
 
 def _call_by_name(key: KeyFunction, places: Places, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    positional, named = [], {}
+    """Call a key function, and give each of its parameters the call's argument of the same name."""
+    key_args = []
+    key_kwargs = {}
     for name, parameter in inspect.signature(key).parameters.items():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue
-        try:
-            source = places.find(name)
-        except KeyError:
-            source = None if parameter.default is parameter.empty else Default(parameter.default)
-        if isinstance(source, Default) and parameter.default is not parameter.empty:
-            source = Default(parameter.default)
-        value = _UnknownArgument(name) if source is None else value_of(source, args, kwargs)
+        value = _value_for_parameter(parameter, places, args, kwargs)
         if parameter.kind is parameter.KEYWORD_ONLY:
-            named[name] = value
+            key_kwargs[name] = value
         else:
-            positional.append(value)
-    return key(*positional, **named)
+            key_args.append(value)
+    return key(*key_args, **key_kwargs)
+
+
+def _value_for_parameter(parameter: inspect.Parameter, places: Places, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Return the value for a parameter of a key function.  The function's own default takes precedence over the task's."""
+    has_default = parameter.default is not parameter.empty
+    try:
+        source = places.find(parameter.name)
+    except KeyError:
+        if has_default:
+            return parameter.default
+        source = None
+
+    if source is None:
+        return _UnknownArgument(parameter.name)
+    if isinstance(source, Default) and has_default:
+        return parameter.default
+    return value_of(source, args, kwargs)
 
 
 @functools.lru_cache(maxsize=1024)
 def template_fields(template: str) -> frozenset[str]:
     """Return the argument names that a format string uses.  Raises `ValueError` if it is malformed."""
     fields = [(field, spec) for _, field, spec, _ in string.Formatter().parse(template) if field is not None]
-    if any(not field or field[0].isdigit() for field, _ in fields):
-        raise ValueError("name the arguments: {user_id}, not {} or {0}")
-    names = frozenset(field.split(".")[0].split("[")[0] for field, _ in fields)
-    return names.union(*(template_fields(spec) for _, spec in fields if spec))
+    names = []
+    nested_templates = []  # as in "{price:.{digits}f}"
+    for field, spec in fields:
+        if not field or field[0].isdigit():
+            raise ValueError("name the arguments: {user_id}, not {} or {0}")
+        names.append(field.split(".")[0].split("[")[0])
+        if spec:
+            nested_templates.append(spec)
+    return frozenset(names).union(*map(template_fields, nested_templates))
 
 
 # --- The key in the publisher -----------------------------------------------------------------------------------------------------
@@ -296,41 +340,52 @@ def template_fields(template: str) -> frozenset[str]:
 
 def _key_in_worker(task: KeyedByTenant, args: Any, kwargs: Any, serializer: str) -> str:
     """Return the key that the worker will calculate.  Raises kombu's `EncodeError` if the call cannot be sent."""
-    args, kwargs = args or (), kwargs or {}
-    receive = _encode_call(task, args, kwargs, serializer)
-    if receive is None:
+    args = args or ()
+    kwargs = kwargs or {}
+    decode = _encode_call(task, args, kwargs, serializer)
+    if decode is None:
         return task.coord_key(args, kwargs)
+
     try:
-        return task.coord_key(*receive())
+        return task.coord_key(*decode())
     except Exception as error:  # noqa: BLE001 - the user's function or decoder; the worker may have one that works
         key = task.coord_key(args, kwargs)
-        what = f"its key cannot be calculated from the arguments as {serializer} delivers them ({type(error).__name__})"
-        _warn_once(task.name, f"{what}, so the task may fail in the worker", "let the key use the arguments as the task gets them")
+        problem = (
+            f"its key cannot be calculated from the arguments as {serializer} delivers them ({type(error).__name__}),"
+            " so the task may fail in the worker"
+        )
+        _warn_once(task.name, problem, remedy="let the key use the arguments as the task gets them")
         return key
 
 
 def key_of_call(task: Keyed, args: Any, kwargs: Any) -> str:
     """Return the key of a direct or eager call: the one that a worker would have for it, if its arguments can be sent."""
-    received = as_received(task, args, kwargs)
-    if received[1] is not kwargs:
+    received_args, received_kwargs = as_received(task, args, kwargs)
+    was_serialized = received_kwargs is not kwargs
+    if was_serialized:
         with contextlib.suppress(Exception):  # the key function may only work with the caller's objects, before serialization
-            return task._key_of_run(*received)
+            return task._key_of_run(received_args, received_kwargs)
     return task._key_of_run(args, kwargs)
 
 
 def as_received(task: Keyed, args: Any, kwargs: Any) -> tuple[Any, Any]:
     """Return the arguments of a call as a worker would get them; as they are if they cannot be sent."""
     with contextlib.suppress(Exception):  # the serializer may fail
-        if (receive := _encode_call(task, tuple(args), kwargs, task.serializer)) is not None:
-            received, named = receive()
-            return PassedOn(received) if isinstance(args, PassedOn) else received, named
+        decode = _encode_call(task, tuple(args), kwargs, task.serializer)
+        if decode is None:
+            return args, kwargs
+        received_args, received_kwargs = decode()
+        if isinstance(args, PassedOn):
+            received_args = PassedOn(received_args)
+        return received_args, received_kwargs
     return args, kwargs
 
 
 def _encode_call(task: Keyed, args: Any, kwargs: Any, serializer: str) -> Callable[[], Any] | None:
     """Encode a call, and return a function that decodes its arguments.  Return None if they would be the same."""
-    if serializer in _EXACT_SERIALIZERS and all(map(_is_unchanged, args)) and all(map(_is_unchanged, kwargs.values())):
+    if serializer in _EXACT_SERIALIZERS and _survives_serialization(args, kwargs):
         return None
+
     if serializer != "pickle":
         args, kwargs = as_sent(task, args, kwargs)
     registry: Any = serialization.registry
@@ -338,7 +393,11 @@ def _encode_call(task: Keyed, args: Any, kwargs: Any, serializer: str) -> Callab
     return lambda: registry.loads(body, content_type, encoding, accept=[content_type])[:2]
 
 
-def _is_unchanged(value: Any) -> bool:
+def _survives_serialization(args: Any, kwargs: Any) -> bool:
+    return all(map(_is_plain_scalar, args)) and all(map(_is_plain_scalar, kwargs.values()))
+
+
+def _is_plain_scalar(value: Any) -> bool:
     if type(value) is str:
         return value.isascii() or value.isprintable()  # A JSON round trip would join a pair of surrogates into one character.
     return value is None or type(value) in (int, bool, float)
@@ -361,26 +420,47 @@ def arguments_for_key(task: Keyed, args: Any, kwargs: Any, request: Any) -> tupl
     """
     if request.called_directly:
         return PassedOn(args), kwargs
-    sent, named = request.args or (), request.kwargs or {}
-    is_unchanged = len(args) == len(sent) and kwargs.keys() == named.keys() and all(map(operator.is_, args, sent))
-    if is_unchanged and all(value is named[name] for name, value in kwargs.items()):
+
+    sent_args = request.args or ()
+    sent_kwargs = request.kwargs or {}
+    if _are_same_objects(args, kwargs, sent_args, sent_kwargs):
         return args, kwargs
-    if getattr(task.coord_options, "_reserves", False) or not _has_key_arguments(task, args, kwargs, named.keys() - kwargs.keys()):
-        return sent, named
+    if getattr(task.coord_options, "_reserves", False):
+        return sent_args, sent_kwargs
+    if not _has_key_arguments(task, args, kwargs, removed=sent_kwargs.keys() - kwargs.keys()):
+        return sent_args, sent_kwargs
     return PassedOn(args), kwargs
 
 
-def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, removed: set[str]) -> bool:
-    key, names = task.coord_options.key, task.coord_options._key_names
+def _are_same_objects(args: Any, kwargs: Any, sent_args: Any, sent_kwargs: Any) -> bool:
+    if len(args) != len(sent_args) or kwargs.keys() != sent_kwargs.keys():
+        return False
+    if not all(map(operator.is_, args, sent_args)):
+        return False
+    return all(value is sent_kwargs[name] for name, value in kwargs.items())
+
+
+def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, *, removed: set[str]) -> bool:
+    """Return whether the changed arguments are enough for the key.  `removed`: the keywords that only the message has."""
+    key = task.coord_options.key
+    unique_on = task.coord_options._key_names
     try:
         if callable(key):
-            return removed.isdisjoint(inspect.signature(key).bind(*args, **kwargs).signature.parameters)
-        if key is None and names is None:
-            return bool(text_of((args, kwargs), objects=False))
+            signature = inspect.signature(key)
+            signature.bind(*args, **kwargs)  # raises if the arguments do not fit
+            return removed.isdisjoint(signature.parameters)
+        if key is None and unique_on is None:
+            text_of((args, kwargs), objects=False)  # raises for an object such as a database session
+            return True
     except (TypeError, ValueError):
         return False
-    needed = template_fields(key) if key is not None else set(names or ())
-    return needed <= {*task._coord_parameters(is_passed_on=True).declared.parameters, *kwargs}
+
+    if key is None:
+        needed = frozenset(unique_on)
+    else:
+        needed = template_fields(key)
+    declared = task._coord_parameters(is_passed_on=True).declared
+    return needed <= {*declared.parameters, *kwargs}
 
 
 # --- Tenants ----------------------------------------------------------------------------------------------------------------------
@@ -388,16 +468,17 @@ def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, removed: set[str]) -
 
 def tenant_function(app: Celery) -> TenantOf:
     """Return the function that gives the tenant of a call.  Raises `ImproperlyConfigured` if the setting is not a function."""
-    given = app.conf.get("coord_key_prefix")
-    if given is not None:
+    setting = app.conf.get("coord_key_prefix")
+    if setting is not None:
         try:
-            function = symbol_by_name(given)
+            function = symbol_by_name(setting)
         except (ImportError, AttributeError, ValueError) as error:
             raise misconfigured(f"coord_key_prefix must be a function, or its name: {error}", app.conf) from error
         if not callable(function):
-            raise misconfigured(f"coord_key_prefix must be a function, or its name, not {given!r}", app.conf)
+            raise misconfigured(f"coord_key_prefix must be a function, or its name, not {setting!r}", app.conf)
         return function  # type: ignore[no-any-return]
-    if any(kind.__module__ == _SCHEMA_APP for kind in type(app).__mro__):
+
+    if any(cls.__module__ == _SCHEMA_APP for cls in type(app).__mro__):
         return _schema_of_connection
     return lambda headers: headers.get(_SCHEMA_HEADER)
 
@@ -422,21 +503,33 @@ def headers_of_run(task: KeyedByTenant) -> Mapping[str, Any]:
     request = task.request
     if request.called_directly:
         caller = task.app.current_worker_task
-        headers = dict((caller and caller.request.headers) or {})
+        headers: dict[str, Any] = {}
+        if caller:
+            headers.update(caller.request.headers or {})
         if TENANT_HEADER not in headers:
             set_tenant_header(task, headers)
         return headers
-    headers = request.headers = request.headers or {}
-    if TENANT_HEADER not in headers and NUMBER_HEADER not in headers:
+
+    headers = request.headers or {}
+    request.headers = headers
+    is_from_plugin = TENANT_HEADER in headers or NUMBER_HEADER in headers
+    if not is_from_plugin:
         set_tenant_header(task, headers)
     return headers
 
 
 def key_of_message(task: KeyedByTenant, args: Any, kwargs: Any, headers: Mapping[str, Any], serializer: str | None = None) -> str:
-    """Return the key of a call whose message has these headers: they name its tenant.
+    """Return the key of a call, with the tenant that the headers of its message name.
 
-    `serializer`: a publisher must give that of the call.  None: the arguments are from a message that was received.
+    `serializer`: the call's serializer, which a publisher must give.  None: the arguments are from a message that was received.
     """
-    key = stored_key(task, task.coord_key(args, kwargs) if serializer is None else _key_in_worker(task, args, kwargs, serializer))
+    if serializer is None:
+        key = task.coord_key(args, kwargs)
+    else:
+        key = _key_in_worker(task, args, kwargs, serializer)
+    key = stored_key(task, key)
+
     tenant = headers.get(TENANT_HEADER)
-    return f"{json.dumps(tenant, ensure_ascii=False)} {key}" if tenant else key
+    if not tenant:
+        return key
+    return f"{json.dumps(tenant, ensure_ascii=False)} {key}"

@@ -48,25 +48,33 @@ _NEWER_OPTIONS = ("debounce", "max_wait", "limits")
 _MISSPELLING_CUTOFF = 0.88
 
 
-def complete(kind: type, parameters: Callable[[], Parameters] | None) -> None:
+def complete(task_class: type, parameters: Callable[[], Parameters] | None) -> None:
     """Set the options of a task class, with those that it has as attributes.  `parameters`: None if it has no body.
 
     Raises `TypeError` for an option that has another name here, and `ValueError` for an invalid value.
     """
-    names = [name for name in _OPTIONS if any(isinstance(vars(owner).get(name), GuardOptions) for owner in kind.__mro__)]
+    names = [name for name in _OPTIONS if _has_options(task_class, name)]
+    if not names:
+        return
     if len(names) > 1:
-        raise TypeError(f"{kind.__name__} is a singleton task and a limited task: it can only be one of them")
-    for name in names:
-        options = _declared_options(kind, name, _OPTIONS[name])
-        setattr(kind, name, options)
-        if parameters is not None:
-            check_names(options, parameters)
-            _check_with_app(kind, options)
-        if isinstance(options, SingletonOptions) and options.cooldown and options._is_over_at_start:
-            _warn_of_repeats(kind, options.cooldown)
-        if parameters is not None:
-            _warn_of_rate_limit(kind, options)
-            _warn_of_constant_key(kind, options.key, parameters)
+        raise TypeError(f"{task_class.__name__} is a singleton task and a limited task: it can only be one of them")
+
+    name = names[0]
+    options = _declared_options(task_class, name, _OPTIONS[name])
+    setattr(task_class, name, options)
+    if parameters is not None:
+        check_names(options, parameters)
+        _check_with_app(task_class, options)
+
+    if isinstance(options, SingletonOptions):
+        _warn_of_repeats(task_class, options)
+    if parameters is not None:
+        _warn_of_rate_limit(task_class, options)
+        _warn_of_constant_key(task_class, options.key, parameters)
+
+
+def _has_options(task_class: type, name: str) -> bool:
+    return any(isinstance(vars(owner).get(name), GuardOptions) for owner in task_class.__mro__)
 
 
 def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> None:
@@ -75,41 +83,53 @@ def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> 
         options._check_against(parameters().accepted(names))
 
 
-def taken_by_base(kind: type, name: str, value: Any) -> bool:
-    """Whether a newer option's name belongs to a class of the program that does not inherit from ours."""
-    return not _has_limit(value) and any(name in vars(owner) and "coord_options" not in dir(owner) for owner in kind.__mro__)
+def taken_by_base(task_class: type, name: str, value: Any) -> bool:
+    """Return whether a base class that is not a guarded task uses the name of a newer option for an attribute of its own."""
+    if _has_limit(value):
+        return False
+    owners = [owner for owner in task_class.__mro__ if name in vars(owner)]
+    return any("coord_options" not in dir(owner) for owner in owners)
 
 
 def check_plain(task: Task) -> None:
-    """Raise `TypeError` if a task that is not ours has `limits`.  Celery accepts any option, and would run it without them."""
+    """Raise `TypeError` if a plain Celery task has `limits`.  Celery accepts any option, and would run the task without them."""
     if _has_limit(getattr(task, "limits", None)):
         raise TypeError(f"the task {task.name} has limits, which @app.task ignores: declare it with @limited_task(app, limits=...)")
 
 
 def _has_limit(value: Any) -> bool:
-    return any(isinstance(each, Limit) for each in (value if isinstance(value, list | tuple) else [value]))
+    if isinstance(value, list | tuple):
+        return any(isinstance(item, Limit) for item in value)
+    return isinstance(value, Limit)
 
 
-def _check_with_app(kind: Any, options: GuardOptions) -> None:
-    if callable(kind.rate_limit):  # Celery's worker would not start
+def _check_with_app(task_class: Any, options: GuardOptions) -> None:
+    if callable(task_class.rate_limit):  # Celery's worker would not start
         raise TypeError(
-            f"the task {kind.name} has a function as Celery's own rate_limit: give it to @limited_task(...) or LimitedOptions(...)"
+            f"the task {task_class.name} has a function as Celery's own rate_limit:"
+            " give it to @limited_task(...) or LimitedOptions(...)"
         )
-    register_limits(kind.app, kind.name, options.limits)
-    if isinstance(options, SingletonOptions) and options.debounce and kind.expires is not None:
-        raise ValueError(f"the task {kind.name} cannot have debounce and expires: one old call would revoke all of its window")
+    register_limits(task_class.app, task_class.name, options.limits)
+
+    is_debounced = isinstance(options, SingletonOptions) and bool(options.debounce)
+    if is_debounced and task_class.expires is not None:
+        raise ValueError(
+            f"the task {task_class.name} cannot have debounce and expires: one old call would revoke all of its window"
+        )
 
 
-def _warn_of_constant_key(kind: Any, key: object, parameters: Callable[[], Parameters]) -> None:
+def _warn_of_constant_key(task_class: Any, key: object, parameters: Callable[[], Parameters]) -> None:
     """Warn if the key is the name of an argument, without braces."""
-    if isinstance(key, str) and key.isidentifier() and key in parameters().declared.parameters:
-        what = f"all calls of the task {kind.name} have the one key {key!r}"
-        _warn_at_task_body(kind, f'{what}.  For a key for each value of that argument, write key="{{{key}}}"')
+    if not isinstance(key, str) or not key.isidentifier():
+        return
+    if key in parameters().declared.parameters:
+        problem = f"all calls of the task {task_class.name} have the one key {key!r}"
+        _warn_at_task_body(task_class, f'{problem}.  For a key for each value of that argument, write key="{{{key}}}"')
 
 
-def _warn_of_rate_limit(kind: Any, options: GuardOptions) -> None:
+def _warn_of_rate_limit(task_class: Any, options: GuardOptions) -> None:
     """Warn about Celery's `rate_limit`, which looks like that of `@limited_task`.  The app's default gets no warning."""
-    if not kind.rate_limit or kind.rate_limit == kind.app.conf.task_default_rate_limit:
+    if not task_class.rate_limit or task_class.rate_limit == task_class.app.conf.task_default_rate_limit:
         return
     if isinstance(options, SingletonOptions):
         remedy = "use @limited_task(rate_limit=...), or a cooldown for each key"
@@ -117,84 +137,108 @@ def _warn_of_rate_limit(kind: Any, options: GuardOptions) -> None:
         return  # no warning is needed: the task also has coord's cluster-wide rate limit
     else:
         remedy = "give it to @limited_task(...) or LimitedOptions(...)"
-    what = f"the task {kind.name} has Celery's rate_limit={kind.rate_limit!r}, which counts for each worker"
-    _warn_at_task_body(kind, f"{what}.  For a limit on all workers together, {remedy}")
+    problem = f"the task {task_class.name} has Celery's rate_limit={task_class.rate_limit!r}, which counts for each worker"
+    _warn_at_task_body(task_class, f"{problem}.  For a limit on all workers together, {remedy}")
 
 
-def _warn_of_repeats(kind: Any, cooldown: float) -> None:
-    """Warn about a cooldown that starts with the run, if Celery may run the task again: it would delay that, and not prevent it."""
+def _warn_of_repeats(task_class: Any, options: SingletonOptions) -> None:
+    """Warn if Celery may repeat a task whose cooldown starts with the run.  The cooldown only delays the second run."""
+    if not options.cooldown or not options._is_over_at_start:
+        return
+
     remedies = {"acks_late": "set its acks_late=False", "autoretry_for": "remove its autoretry_for"}
-    repeats = [name for name in remedies if getattr(kind, name, None)]
+    repeats = [name for name in remedies if getattr(task_class, name, None)]
     if not repeats:
         return
     message = (
-        f"the task {kind.name} has a cooldown and {' and '.join(repeats)}: if Celery retries or redelivers it, it waits until the"
-        f" cooldown of {cooldown:g} s is over, and then runs once more.  To prevent that,"
+        f"the task {task_class.name} has a cooldown and {' and '.join(repeats)}: if Celery retries or redelivers it, it waits until"
+        f" the cooldown of {options.cooldown:g} s is over, and then runs once more.  To prevent that,"
         f" {' and '.join(remedies[name] for name in repeats)}"
     )
-    _warn_at_task_body(kind, message)
+    _warn_at_task_body(task_class, message)
 
 
-def _warn_at_task_body(kind: Any, message: str) -> None:
+def _warn_at_task_body(task_class: Any, message: str) -> None:
     """Warn at the line of the task's body."""
-    body = getattr(inspect.unwrap(kind.run), "__code__", _warn_at_task_body.__code__)
+    body = getattr(inspect.unwrap(task_class.run), "__code__", _warn_at_task_body.__code__)
     warnings.warn_explicit(message, UserWarning, body.co_filename, body.co_firstlineno)
 
 
-def _declared_options(kind: type, name: str, ours: type[GuardOptions]) -> GuardOptions:
+def _declared_options(task_class: type, name: str, options_class: type[GuardOptions]) -> GuardOptions:
     """Return the options in the attribute `name`, changed by attributes that are named like options.  The nearest class wins."""
     # Skip the attributes that Celery's tasks already have, such as `rate_limit`.
-    fields = [field for field in ours.__dataclass_fields__ if field not in _TASK_ATTRIBUTES]
-    changes: dict[str, Any] = {}
-    for owner in kind.__mro__:
+    fields = [field for field in options_class.__dataclass_fields__ if field not in _TASK_ATTRIBUTES]
+    candidates: dict[str, Any] = {}
+    for owner in task_class.__mro__:
         attributes = vars(owner)
         _reject_misspelt(attributes, fields)
-        changes = {field: attributes[field] for field in fields if field in attributes} | changes
+        candidates = {field: attributes[field] for field in fields if field in attributes} | candidates
         if name in attributes:
             break
-    changes = {field: value for field, value in changes.items() if field not in _NEWER_OPTIONS or _is_option(kind, field, changes)}
-    if name == "limited" and "limits" in changes and "coord_options" in attributes:
+
+    # From here on, `attributes` are those of the nearest class that has the options.
+    changes = {field: value for field, value in candidates.items() if _is_option(task_class, field, candidates)}
+    inherits_default_limit = name == "limited" and "coord_options" in attributes
+    if inherits_default_limit and "limits" in changes:
         changes.setdefault("limit", None)  # the default limit of 1 is only for a `LimitedTask` without `limits`
+
     options = attributes[name]
-    if not isinstance(options, ours):
-        raise TypeError(f"{name} must be {ours.__name__}(...), not {options!r}")
-    return replace(options, **changes) if changes else options
+    if not isinstance(options, options_class):
+        raise TypeError(f"{name} must be {options_class.__name__}(...), not {options!r}")
+    if not changes:
+        return options
+    return replace(options, **changes)
 
 
-def _is_option(kind: Any, name: str, attributes: Mapping[str, Any]) -> bool:
-    """Whether an attribute with the name of a newer option is meant as that option."""
+def _is_option(task_class: Any, name: str, attributes: Mapping[str, Any]) -> bool:
+    """Return whether an attribute with the name of an option is meant as that option."""
+    if name not in _NEWER_OPTIONS:
+        return True
+
     value = attributes[name]
     if name == "limits":
         return _has_limit(value)
-    if name == "max_wait" and not ("debounce" in attributes or kind.singleton.debounce):
+    if name == "max_wait":
+        is_debounced = "debounce" in attributes or bool(task_class.singleton.debounce)
+        if not is_debounced:
+            return False
+    if callable(value) or isinstance(value, bool | property):
         return False
-    return not (callable(value) or isinstance(value, bool | property) or taken_by_base(kind, name, value))
+    return not taken_by_base(task_class, name, value)
 
 
 def _reject_misspelt(attributes: Mapping[str, Any], fields: list[str]) -> None:
+    """Raise `TypeError` for a class attribute that is an option of another library, or looks like a misspelt option."""
     long_names = [field for field in fields if "_" in field and field not in _NEWER_OPTIONS]
     for attribute, value in attributes.items():
-        if (
-            attribute in _MIGRATION_HINTS
-            and value is not None
-            and (attribute not in ("once", "heimdall") or isinstance(value, dict))
-        ):
+        if _is_option_of_other_library(attribute, value):
             raise TypeError(f"unknown option {attribute!r}: {_MIGRATION_HINTS[attribute]}")
-        if attribute.startswith("_") or attribute in fields or attribute in _TASK_ATTRIBUTES:
+
+        is_known = attribute in fields or attribute in _TASK_ATTRIBUTES
+        if is_known or attribute.startswith("_"):
             continue
-        near = difflib.get_close_matches(attribute, long_names, n=1, cutoff=_MISSPELLING_CUTOFF)
-        if near:
-            raise TypeError(f"unknown option {attribute!r}; did you mean {near[0]!r}?")
+        matches = difflib.get_close_matches(attribute, long_names, n=1, cutoff=_MISSPELLING_CUTOFF)
+        if matches:
+            raise TypeError(f"unknown option {attribute!r}; did you mean {matches[0]!r}?")
 
 
-def reject_unknown(options: Iterable[str], base: type, ours: type[GuardOptions]) -> None:
+def _is_option_of_other_library(attribute: str, value: Any) -> bool:
+    if attribute in ("once", "heimdall"):
+        return isinstance(value, dict)
+    return attribute in _MIGRATION_HINTS and value is not None
+
+
+def reject_unknown(options: Iterable[str], base: type, options_class: type[GuardOptions]) -> None:
     """Raise `TypeError` for an option that neither we nor Celery have, and suggest the most similar name."""
-    known = set(ours.__dataclass_fields__) | _CELERY_DECORATOR_OPTIONS | set(dir(base))
+    known = set(options_class.__dataclass_fields__) | _CELERY_DECORATOR_OPTIONS | set(dir(base))
     for option in options:
-        if option in _CELERY_DECORATOR_OPTIONS or option in ("base", "name") or hasattr(base, option):
+        is_decorator_option = option in _CELERY_DECORATOR_OPTIONS or option in ("base", "name")
+        if is_decorator_option or hasattr(base, option):
             continue
         if option in _MIGRATION_HINTS:
             raise TypeError(f"unknown option {option!r}: {_MIGRATION_HINTS[option]}")
-        near = difflib.get_close_matches(option, known, n=1)
-        hint = f"; did you mean {near[0]!r}?" if near else ""
-        raise TypeError(f"unknown option {option!r}{hint}")
+
+        matches = difflib.get_close_matches(option, known, n=1)
+        if matches:
+            raise TypeError(f"unknown option {option!r}; did you mean {matches[0]!r}?")
+        raise TypeError(f"unknown option {option!r}")

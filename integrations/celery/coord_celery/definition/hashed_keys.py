@@ -41,9 +41,14 @@ def hashed(app: Celery, key: str) -> str:
     setting = hash_setting(app)
     if setting is False:
         return key
-    text = key.encode(errors="surrogatepass")
-    digest = hashlib.sha256(text) if setting is True else hmac.new(setting.encode(errors="surrogatepass"), text, "sha256")
-    return digest.hexdigest()[:_DIGEST_LENGTH]
+
+    encoded_key = key.encode(errors="surrogatepass")
+    if setting is True:
+        digest = hashlib.sha256(encoded_key).hexdigest()
+    else:
+        secret = setting.encode(errors="surrogatepass")
+        digest = hmac.new(secret, encoded_key, "sha256").hexdigest()
+    return digest[:_DIGEST_LENGTH]
 
 
 def warn_of_secret_names(task: Any, names: Iterable[str]) -> None:
@@ -56,7 +61,8 @@ def hides_key(task: Any, options: Mapping[str, Any]) -> bool:
     """Return whether a call with these options hides arguments that its key may show, because all of them are the key."""
     if options.get("argsrepr") is None and options.get("kwargsrepr") is None:
         return False
-    return task.coord_options.key is None and task.coord_options._key_names is None and not hash_setting(task.app)
+    uses_all_arguments = task.coord_options.key is None and task.coord_options._key_names is None
+    return uses_all_arguments and not hash_setting(task.app)
 
 
 def warn_of_hidden_arguments(task: Any) -> None:
@@ -64,9 +70,11 @@ def warn_of_hidden_arguments(task: Any) -> None:
     _warn(task, "argsrepr", "a call hides its arguments with argsrepr or kwargsrepr, but all arguments are its key")
 
 
-def _warn(task: Any, kind: str, what: str) -> None:
+def _warn(task: Any, kind: str, problem: str) -> None:
     warned = vars(task).setdefault("_coord_warned", set())
-    if kind not in warned and not hash_setting(task.app):
-        warned.add(kind)
-        remedy = f"leave secrets out of the key with unique_on or key, or set {real_name(task.app.conf, 'coord_hash_keys')} = True"
-        logger.warning("Task %s: %s, and keys are shown in the names of locks, in logs and in events: %s", task.name, what, remedy)
+    if kind in warned or hash_setting(task.app):
+        return
+
+    warned.add(kind)
+    remedy = f"leave secrets out of the key with unique_on or key, or set {real_name(task.app.conf, 'coord_hash_keys')} = True"
+    logger.warning("Task %s: %s, and keys are shown in the names of locks, in logs and in events: %s", task.name, problem, remedy)

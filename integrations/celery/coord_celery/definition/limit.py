@@ -90,9 +90,14 @@ class Limit:
 
         With the setting `coord_hash_keys`, the path has the key's digest.  `app`: whose setting counts; by default the current app.
         """
-        if (key is None) != (self.key is None):
-            raise TypeError(f"the limit {self.name!r} has no key" if self.key is None else f"the limit {self.name!r} needs a key")
-        return shared_path(self.name, None if key is None else hashed(app or current_app, str(key)))
+        if self.key is None:
+            if key is not None:
+                raise TypeError(f"the limit {self.name!r} has no key")
+            return self._root
+
+        if key is None:
+            raise TypeError(f"the limit {self.name!r} needs a key")
+        return shared_path(self.name, hashed(app or current_app, str(key)))
 
     def pause(self, duration: float | timedelta | str, key: object = None, app: Celery | None = None) -> float:
         """Start no task that has this limit for a while, on any worker.  Return for how many seconds it is paused now.
@@ -107,30 +112,44 @@ class Limit:
 
         Raises `ValueError` for an invalid duration, and `CoordUnavailable` if the cluster does not answer.
         """
-        seconds = parse_duration(duration) if isinstance(duration, str) else arguments.seconds(duration)
+        if isinstance(duration, str):
+            seconds = parse_duration(duration)
+        else:
+            seconds = arguments.seconds(duration)
         if not 0 <= seconds <= _PAUSE_S_MAX:
             raise errors.InvalidRequest(f"a pause must be from 0 seconds to a year, not {duration!r}", field="duration")
         return self._set_pause(seconds, key, app)
 
     def resume(self, key: object = None, app: Celery | None = None) -> bool:
         """End the pause that `pause` has started with the same `key`; return False if there is none.  Raises as `pause` does."""
-        return self._set_pause(None, key, app) > 0
+        return self._set_pause(seconds=None, key=key, app=app) > 0
 
     def _set_pause(self, seconds: float | None, key: object, app: Celery | None) -> float:
         if app is None:
-            owners = [each for each in list(_limits_by_app) if self._root in limits_of(each)]
-            app = owners[0] if len(owners) == 1 else current_task.app if current_task else current_app
+            app = self._default_app()
         path = self._root if key is None else self.path(key, app)
         if not _uses_cluster(app):
             return 0.0
+
         try:
             return Jobs(app.coord_link.client()).pause(path, seconds, keep_s=self._fill_s)
         except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
             raise CoordUnavailable(path, None, str(error)) from error
 
+    def _default_app(self) -> Celery:
+        """Return the app whose tasks have this limit.  If there is not exactly one, return the current app."""
+        owners = [app for app in list(_limits_by_app) if self._root in limits_of(app)]
+        if len(owners) == 1:
+            return owners[0]
+        if current_task:
+            return current_task.app
+        return current_app
+
     def _pause_paths(self, key: str | None) -> tuple[str, ...]:
         """Return the paths whose pause holds up a call.  `key`: as the cluster gets it."""
-        return (self._root,) if key is None else (self._root, shared_path(self.name, key))
+        if key is None:
+            return (self._root,)
+        return (self._root, shared_path(self.name, key))
 
     def _amount(self, cost: Any) -> int:
         """Return a call's cost as a number of permits.  Raises `ValueError` if it is invalid, or can never fit."""
@@ -157,8 +176,10 @@ class Limit:
 
     @property
     def _fill_s(self) -> float:
-        """How long the rate takes to save up its burst."""
-        return min(self.burst / self._starts_a_second, _PAUSE_S_MAX) if self._starts_a_second else 0
+        """How many seconds the rate limiter takes to refill its whole burst."""
+        if not self._starts_a_second:
+            return 0
+        return min(self.burst / self._starts_a_second, _PAUSE_S_MAX)
 
     @property
     def _root(self) -> str:
@@ -170,21 +191,29 @@ def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> Non
     """Register the limits of a task.  Raises `ValueError` if another task of the app has one of these names with other numbers."""
     if not limits:
         return
-    tasks = _limits_by_app.setdefault(app, {})
-    own = {limit._root: limit for limit in limits}
-    for name, others in tasks.items():
-        for other in others if name != task_name else ():
-            if (limit := own.get(other._root)) is not None and _describe_limit(limit) != _describe_limit(other):
+
+    limits_by_task = _limits_by_app.setdefault(app, {})
+    own_limits = {limit._root: limit for limit in limits}
+    for name, other_limits in limits_by_task.items():
+        if name == task_name:
+            continue
+        for other in other_limits:
+            limit = own_limits.get(other._root)
+            if limit is not None and _describe_limit(limit) != _describe_limit(other):
                 raise ValueError(
                     f"the limit {limit.name!r} is {_describe_limit(limit)} in {task_name}, but {_describe_limit(other)} in {name}:"
                     " make one Limit, and give it to both tasks"
                 )
-    tasks[task_name] = limits
+    limits_by_task[task_name] = limits
 
 
 def limits_of(app: Celery) -> dict[str, Limit]:
     """Return the limits of an app's tasks, by their `_root`."""
-    return {limit._root: limit for limits in list(_limits_by_app.get(app, {}).values()) for limit in limits}
+    limits_by_root = {}
+    for limits in list(_limits_by_app.get(app, {}).values()):
+        for limit in limits:
+            limits_by_root[limit._root] = limit
+    return limits_by_root
 
 
 def _uses_cluster(app: Celery) -> bool:
@@ -204,25 +233,30 @@ def _uses_cluster(app: Celery) -> bool:
 
 
 def _describe_limit(limit: Limit) -> str:
-    """Return what all tasks must agree on.  They may find the key in arguments with different names."""
-    numbers = f"limit={limit.limit}, rate_limit={limit.rate_limit!r}, burst={limit.burst}"
-    return f"({numbers}, {'without' if limit.key is None else 'with'} a key)"
+    """Describe what all tasks must agree on.  Their `key` options may differ, because their arguments may have other names."""
+    key = "without a key" if limit.key is None else "with a key"
+    return f"(limit={limit.limit}, rate_limit={limit.rate_limit!r}, burst={limit.burst}, {key})"
 
 
 def starts_a_second(rate_limit: str | float | None) -> float:
     """Return the rate.  It is a little lower than the user's, so that no period has one start too many if starts are delayed."""
-    number, _, unit = rate_limit.partition("/") if isinstance(rate_limit, str) else (rate_limit, "", "")
+    starts = rate_limit
+    unit = ""
+    if isinstance(rate_limit, str):
+        starts, _, unit = rate_limit.partition("/")
     period_s = _PERIODS_S[unit or "s"]
-    per_s = float(rate(number)) / period_s
-    if not per_s > 0:
+    per_s = float(rate(starts)) / period_s
+    if not per_s > 0:  # also NaN
         return per_s
+
     longest_s = max(period_s, 1 / per_s)
     return per_s * longest_s / (longest_s + _START_JITTER_S)
 
 
 def returned_rate(value: Any) -> float:
     """Like `starts_a_second`, for what a function as `rate_limit` has returned.  Raises `ValueError` if that sets no limit."""
-    if isinstance(value, bool) or not _is_rate(value) or math.isinf(starts_a_second(value)):
+    is_valid = not isinstance(value, bool) and _is_rate(value)
+    if not is_valid or math.isinf(starts_a_second(value)):
         raise ValueError(f"the function for rate_limit must return {_RATE_FORMS}, not {value!r}")
     return starts_a_second(value)
 
@@ -284,7 +318,8 @@ def rate_errors(rate_limit: Any, burst: Any) -> Iterable[str]:
 
 def _name_errors(name: Any) -> Iterable[str]:
     parts = name.removeprefix("/").split("/") if isinstance(name, str) else [""]
-    if not all(parts) or not arguments.is_text(name, NAME_BYTES_MAX):
+    has_empty_part = "" in parts
+    if has_empty_part or not arguments.is_text(name, NAME_BYTES_MAX):
         yield f'the name must be text such as "crm" or "/jobs/crm", of at most {NAME_BYTES_MAX} bytes'
     elif "{" in name:
         yield 'the name is no format string: write Limit("team", key="{team}", ...)'

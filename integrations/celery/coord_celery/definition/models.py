@@ -39,23 +39,34 @@ def converter_of(body: Any) -> Callable[[Any, Any], Arguments] | None:
 
     `body`: the method `run` as the class has it, a function or a static method.
     """
-    wrapper = body.__func__ if isinstance(body, staticmethod) else body
+    self_args: list[None] = []
+    if isinstance(body, staticmethod):
+        wrapper = body.__func__
+    else:
+        wrapper = body
+        self_args.append(None)  # a placeholder for `self`
+
     convert = pydantic_converter(wrapper)
     if convert is None:
         return None
-    own = () if isinstance(body, staticmethod) else (None,)  # None stands in for the `self` argument
-    kinds = inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD
-    names = [name for name, parameter in inspect.signature(wrapper).parameters.items() if parameter.kind in kinds]
+
+    positional_kinds = inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD
+    names = [name for name, parameter in inspect.signature(wrapper).parameters.items() if parameter.kind in positional_kinds]
+    names_without_self = names[len(self_args) :]
 
     def with_models(args: Any, kwargs: Any) -> Arguments:
-        converted, named = convert(*own, *args, **kwargs)
-        models = dict(zip(names, converted, strict=False)) | named
-        given = zip(names[len(own) :], args, strict=False)
-        changed = [_with_model(value, models[name]) for name, value in given]
-        return (*changed, *args[len(changed) :]), {name: _with_model(value, models[name]) for name, value in kwargs.items()}
+        converted_args, converted_kwargs = convert(*self_args, *args, **kwargs)
+        models = dict(zip(names, converted_args, strict=False)) | converted_kwargs
+
+        new_args = [_with_model(value, models[name]) for name, value in zip(names_without_self, args, strict=False)]
+        variadic_args = args[len(new_args) :]
+        new_kwargs = {name: _with_model(value, models[name]) for name, value in kwargs.items()}
+        return (*new_args, *variadic_args), new_kwargs
 
     return with_models
 
 
 def _with_model(sent: Any, model: Any) -> Any:
-    return SentModel(sent, model) if isinstance(sent, dict) and not isinstance(model, dict) else sent
+    if isinstance(sent, dict) and not isinstance(model, dict):
+        return SentModel(sent, model)
+    return sent

@@ -1,4 +1,4 @@
-"""What a call needs to start, and with which other calls it waits for that (ADR 95)."""
+"""The locks, permits and rates that a call needs to start, and the queue in which it waits for them (ADR 95)."""
 
 import hashlib
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ _SLOW_RATE = 1 / 60
 #: In the choice of the tenant, a shared lock counts as this many starts a second.
 _RATE_OF_LOCK = 1.0
 
-# The order in which a task claims its needs.  What many share comes last, so that it is idle for the shortest time.
+# The order in which a task claims its needs.  A need that many calls share comes last, so that it is idle for the shortest time.
 _OWN_LIMIT, _KEYED_LIMIT, _KEYED_RATE, _SLOW_SHARED_RATE, _SHARED_LIMIT, _SHARED_RATE = range(6)
 
 
@@ -39,7 +39,7 @@ class _Tenant(NamedTuple):
 
     limit: int
     rate: float
-    #: It does not name the limit, so a tenant's calls of different tasks are in one group.
+    #: The digest of the key.  It does not include the limit's name, so a tenant's calls of different tasks are in one group.
     group: str
 
 
@@ -62,7 +62,10 @@ class Demand:
 def demand_of(
     options: GuardOptions, name: str, key: str, limit: int | None, uses: Sequence[Use], route: str, *, rate: float
 ) -> Demand:
-    """`name`, `key`, `limit`, `rate` (starts a second): those of the task and its call.  `route`: the broker's queue."""
+    """Return the needs of a call, and the queue in which it waits for them.
+
+    `name`, `key`, `limit`, `rate` (starts a second): those of the task and its call.  `route`: the broker's queue.
+    """
     path = options._gate_path(name, key)
     own = _own_need(options, path, limit)
     own_rate = None
@@ -82,12 +85,14 @@ def demand_of(
             route_id = ""
         return Demand(needs, key=queue_key(path), ordered=True, grace_ms=grace_ms, route=route_id, group=group)
 
-    # Otherwise, calls with the same needs and route wait together: those of all tasks at a shared lock, and else those of one task.
+    # Otherwise, calls with the same needs and route share a queue.  At a shared lock, it is one ordered queue for all tasks.
     paths = [need.path for need in needs]
     first_path = paths[0] if paths else path
     if any(need.kind == LOCK for need in needs):
         queue = queue_key(first_path, _digest(route, "", *paths))
         return Demand(needs, key=queue, ordered=True, grace_ms=GRACE_MS_DEFAULT, route=route_id, group=group)
+
+    # Without a lock, each task has its own queue.
     queue = queue_key(first_path, _digest(route, name, *paths))
     return Demand(needs, key=queue, ordered=False, grace_ms=_UNORDERED_GRACE_MS, route=route_id, group=group)
 
@@ -114,10 +119,11 @@ def _in_claim_order(own: Need | None, own_rate: Need | None, uses: Sequence[Use]
 
 
 def _tenant_of(options: GuardOptions, key: str, limit: int | None, rate: float, uses: Sequence[Use]) -> _Tenant:
-    """Return a call's key with the highest limit above 1, or else with the highest rate."""
+    """Return the key that stands for the call's tenant: the one with the highest limit, and among those with the highest rate."""
     candidates = []
-    has_key = options.key or options._key_names != ()
-    can_have_backlog = limit or rate or options._keeps_order
+    has_key = bool(options.key) or options._key_names != ()
+    is_limited = bool(limit or rate)
+    can_have_backlog = is_limited or options._keeps_order
     if has_key and can_have_backlog:
         candidates.append(_Tenant(limit=limit or 1, rate=rate, group=_digest(key)))
     for use in uses:
@@ -134,20 +140,32 @@ def _tenant_of_limit(limit: Limit, key: str) -> _Tenant:
 
 
 def _needs_of(use: Use, tenant: _Tenant) -> list[tuple[int, Need]]:
+    """Return the needs of one of the task's `limits`, each with its rank in the order of claims."""
     limit = use.limit
-    pauses = use.limit._pause_paths(use.key)
+    pauses = limit._pause_paths(use.key)
     is_keyed = use.key is not None
-    found = []
+    ranked = []
+
     if limit.limit is not None:
-        size = int(limit.limit)  # it may be an integer of a library
-        need = Need(LOCK if size == 1 else PERMITS, shared_path(limit.name, use.key), use.cost, size, pauses=pauses)
-        if size == 1 and is_keyed and tenant.limit == 1:  # at a lock with a key, only tenants with permits take turns
+        size = int(limit.limit)  # it may have another integer type, such as NumPy's
+        kind = LOCK if size == 1 else PERMITS
+        need = Need(kind, shared_path(limit.name, use.key), amount=use.cost, limit=size, pauses=pauses)
+        is_keyed_lock = is_keyed and kind == LOCK
+        if is_keyed_lock and tenant.limit == 1:  # at such a lock, only tenants with several permits take turns
             need = replace(need, ignores_group=True)
-        found.append((_KEYED_LIMIT if is_keyed else _SHARED_LIMIT, need))
+        rank = _KEYED_LIMIT if is_keyed else _SHARED_LIMIT
+        ranked.append((rank, need))
+
     if rate := limit._starts_a_second:
-        rank = _KEYED_RATE if is_keyed else _SLOW_SHARED_RATE if rate < _SLOW_RATE else _SHARED_RATE
-        found.append((rank, rate_need(shared_rate_path(limit.name, use.key), rate, limit.burst, use.cost, pauses)))
-    return found
+        need = rate_need(shared_rate_path(limit.name, use.key), rate, burst=limit.burst, amount=use.cost, pauses=pauses)
+        if is_keyed:
+            rank = _KEYED_RATE
+        elif rate < _SLOW_RATE:
+            rank = _SLOW_SHARED_RATE
+        else:
+            rank = _SHARED_RATE
+        ranked.append((rank, need))
+    return ranked
 
 
 def _digest(*texts: str) -> str:

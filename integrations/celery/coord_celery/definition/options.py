@@ -75,11 +75,14 @@ class GuardOptions:
 
     def __post_init__(self) -> None:
         if isinstance(self.limits, Limit | list):
-            object.__setattr__(self, "limits", (self.limits,) if isinstance(self.limits, Limit) else tuple(self.limits))
+            limits = [self.limits] if isinstance(self.limits, Limit) else self.limits
+            object.__setattr__(self, "limits", tuple(limits))
         object.__setattr__(self, "on_unavailable", tuple(self.on_unavailable))
         for name in ("wait_timeout", "cooldown", "queued_ttl", "debounce", "max_wait"):
-            if not math.isnan(value := arguments.seconds(getattr(self, name, None))):
-                object.__setattr__(self, name, value)
+            seconds = arguments.seconds(getattr(self, name, None))
+            if not math.isnan(seconds):  # `_faults` reports a value that is not a duration
+                object.__setattr__(self, name, seconds)
+
         faults = [*_key_option_errors(self.key, self.unique_on), *self._faults()]
         if faults:
             raise ValueError("; ".join(faults))
@@ -89,7 +92,9 @@ class GuardOptions:
         """The names of the arguments that make the key; None: all arguments."""
         if self.unique_on is None:
             return None
-        return (self.unique_on,) if isinstance(self.unique_on, str) else tuple(self.unique_on)
+        if isinstance(self.unique_on, str):
+            return (self.unique_on,)
+        return tuple(self.unique_on)
 
     @property
     def _conflict(self) -> str:
@@ -119,12 +124,16 @@ class GuardOptions:
     @property
     def _merges_waiting(self) -> bool:
         """Whether one waiting task does the work of later ones, although the options do not say to skip any."""
-        return self.max_waiting is None and self._waiting_max == 1 and self._conflict in ("wait", "join")
+        if self.max_waiting is not None:
+            return False
+        return self._waiting_max == 1 and self._conflict in ("wait", "join")
 
     @property
     def _keeps_order(self) -> bool:
         """Whether the tasks of one key run in the order in which they have reached a worker."""
-        return (self._locks or bool(self.limits)) and self._conflict == "wait"
+        if self._conflict != "wait":
+            return False
+        return self._locks or bool(self.limits)
 
     def _limit_of(self, call: Call) -> int | None:
         """Return how many runs the key of this call can have at a time; None if it has no permits."""
@@ -245,15 +254,23 @@ class SingletonOptions(GuardOptions):
     @property
     def _waiting_max(self) -> int | None:
         """1 if the key is reserved at publish: the waiting task does the work of all that are published meanwhile."""
-        return 1 if self.max_waiting is None and self._reserves and not self._drops_older_calls else self.max_waiting
+        if self.max_waiting is not None:
+            return self.max_waiting
+        if self._reserves and not self._drops_older_calls:
+            return 1
+        return None
 
     @property
     def _parked_s(self) -> float | None:
-        return REPLACED_POLL_INTERVAL_S if self.wait_timeout is None and self._drops_older_calls else self.wait_timeout
+        if self.wait_timeout is None and self._drops_older_calls:
+            return REPLACED_POLL_INTERVAL_S
+        return self.wait_timeout
 
     @property
     def _keeps_order(self) -> bool:
-        return self._conflict == "wait" and self._locks and not (self._merges_waiting or self._drops_older_calls)
+        if self._merges_waiting or self._drops_older_calls:
+            return False
+        return self._conflict == "wait" and self._locks
 
     @property
     def _drops_older_calls(self) -> bool:
@@ -267,7 +284,9 @@ class SingletonOptions(GuardOptions):
     @cached_property
     def _is_free_while_running(self) -> bool:
         """Whether a task can be queued while another one with its key runs."""
-        return self.scope != "both" or self.rerun_if_dirty or self._is_replaceable
+        if self.scope != "both":
+            return True
+        return self.rerun_if_dirty or self._is_replaceable
 
     @property
     def _is_over_at_start(self) -> bool:
@@ -292,8 +311,11 @@ class SingletonOptions(GuardOptions):
         yield from _duration_errors("queued_ttl", self.queued_ttl)
         if self.cooldown != 0:
             yield from _duration_errors("cooldown", self.cooldown, maximum=CLOSED_MS_MAX / 1000)
-        if self._is_replaceable and (self.scope == "running" or self.on_conflict != "wait" or self.max_waiting is not None):
-            yield 'on_duplicate="replace" needs scope="both" or "queued", on_conflict="wait" and no max_waiting'
+
+        if self._is_replaceable:
+            always_waits = self.on_conflict == "wait" and self.max_waiting is None
+            if self.scope == "running" or not always_waits:
+                yield 'on_duplicate="replace" needs scope="both" or "queued", on_conflict="wait" and no max_waiting'
         if self.rerun_if_dirty and (self.scope, self.on_conflict) != ("both", "wait"):
             yield 'rerun_if_dirty needs scope="both" and on_conflict="wait": the second run is a task that waits'
         yield from self._debounce_errors()
@@ -303,11 +325,14 @@ class SingletonOptions(GuardOptions):
             if self.max_wait is not None:
                 yield "max_wait needs debounce; to limit the wait for the lock, use wait_timeout"
             return
+
         yield from _duration_errors("debounce", self.debounce)
         if self.max_wait is not None and not arguments.seconds(self.max_wait) > arguments.seconds(self.debounce):
             yield f"max_wait must be a number of seconds above debounce, not {self.max_wait!r}"
-        fixed = ("scope", "on_duplicate", "on_conflict", "max_waiting", "rerun_if_dirty")
-        if changed := [name for name in fixed if getattr(self, name) != getattr(SingletonOptions, name)]:
+
+        must_be_default = ("scope", "on_duplicate", "on_conflict", "max_waiting", "rerun_if_dirty")
+        changed = [name for name in must_be_default if getattr(self, name) != getattr(SingletonOptions, name)]
+        if changed:
             yield f"debounce decides what a second call does: remove {' and '.join(changed)}"
 
 
@@ -371,7 +396,10 @@ class LimitedOptions(GuardOptions):
         if self.limit is None:
             return None
         args, kwargs = call
-        limit = self.limit(*args, **kwargs) if callable(self.limit) else self.limit
+        if callable(self.limit):
+            limit = self.limit(*args, **kwargs)
+        else:
+            limit = self.limit
         if not is_number(limit, PERMITS_MAX):
             raise ValueError(f"limit must be a number from 1 to {PERMITS_MAX}, not {limit!r}")
         return limit
@@ -379,19 +407,30 @@ class LimitedOptions(GuardOptions):
     def _faults(self) -> Iterable[str]:
         yield from _choice_errors("on_full", self.on_full, ON_FULL)
         yield from GuardOptions._faults(self)
-        if self.limit is None and self.rate_limit is None and not self.limits:
-            yield "give a limit, a rate_limit, or both, or limits that it shares with other tasks"
-        elif self.limit is None and self.rate_limit is None and (self.key is not None or self.unique_on):
-            yield "key and unique_on belong to the task's own limit and rate_limit: give the key to its Limit"
-        if self.limit is not None and not callable(self.limit) and not is_number(self.limit, PERMITS_MAX):
+
+        if self.limit is None and self.rate_limit is None:
+            if not self.limits:
+                yield "give a limit, a rate_limit, or both, or limits that it shares with other tasks"
+            elif self.key is not None or self.unique_on:
+                yield "key and unique_on belong to the task's own limit and rate_limit: give the key to its Limit"
+
+        has_fixed_limit = self.limit is not None and not callable(self.limit)
+        if has_fixed_limit and not is_number(self.limit, PERMITS_MAX):
             yield f"limit must be a number from 1 to {PERMITS_MAX} or a callable, not {self.limit!r}"
         yield from rate_errors(self.rate_limit, self.burst)
 
 
 def names_in_key(options: GuardOptions) -> frozenset[str]:
     """Return the names of the arguments that `key` or `unique_on` use, and the keys of `limits`."""
-    own = template_fields(options.key) if isinstance(options.key, str) else frozenset(options._key_names or ())
-    return own.union(*(template_fields(limit.key) for limit in options.limits if isinstance(limit.key, str)))
+    if isinstance(options.key, str):
+        names = template_fields(options.key)
+    else:
+        names = frozenset(options._key_names or ())
+
+    for limit in options.limits:
+        if isinstance(limit.key, str):
+            names |= template_fields(limit.key)
+    return names
 
 
 def _duration_errors(name: str, value: Any, maximum: float = math.inf) -> Iterable[str]:

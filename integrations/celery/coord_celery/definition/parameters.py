@@ -3,9 +3,10 @@
 The *declared* signature is what `inspect.signature` reports for the body.  Most calls fit it.  A wrapper may add, remove or rename
 arguments, so each argument is also followed from wrapper to wrapper (`wrappers.py`), and has the name that each of them gives it.
 
-Rule: if an argument is not found, that is reported, and the caller never gets another value in its place.  Rule: a call that fits
-the declared signature has the names of that signature, unless a wrapper's source shows them to be wrong.  Keys depend on the names,
-and workers of all releases must calculate the same keys.
+Rule: an argument that is not found is reported as unknown.  The caller never gets another value in its place.
+
+Rule: a call that fits the declared signature has the names of that signature, unless a wrapper's source shows them to be wrong.
+Keys depend on the names, and workers of all releases must calculate the same keys.
 
 Where an argument is depends only on the *shape* of a call: the number of its positional arguments, and its keywords.  So it is
 looked for once for each shape.
@@ -69,7 +70,9 @@ Source: TypeAlias = "Given | Default | tuple[Source, ...] | dict[str, Source] | 
 def value_of(source: Source, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Return the value that a parameter has in this call."""
     if isinstance(source, Given):
-        return args[source.place] if isinstance(source.place, int) else kwargs[source.place]
+        if isinstance(source.place, int):
+            return args[source.place]
+        return kwargs[source.place]
     if isinstance(source, Default):
         return source.value
     if isinstance(source, dict):
@@ -82,37 +85,57 @@ class _Binding:
 
     def __init__(self, signature: Signature, args: Sequence[Source], kwargs: Mapping[str, Source]) -> None:
         #: The arguments that no named parameter has taken; they go to `*args` and `**kwargs`, if the function has them.
-        self.rest, self.keywords = list(args), dict(kwargs)
+        self.rest = list(args)
+        self.keywords = dict(kwargs)
         #: The arguments by parameter name, in the order of the signature.  The members of `**kwargs` appear under their own names.
         self.named: dict[str, Source] = {}
         #: The names of `*args` and `**kwargs`.
         self.rest_name: str | None = None
         self.keywords_name: str | None = None
-        #: Whether the positional arguments fit the signature: there are not too many, and none is also given by keyword.
+        #: Whether the positional arguments fit the signature: there are not too many, none is also given by keyword, and no
+        #: required argument is missing.
         self.positions_fit = True
+
         for name, parameter in signature.parameters.items():
             if parameter.kind is Parameter.VAR_POSITIONAL:
-                self.rest_name, self.named[name] = name, tuple(self.rest)
+                self.rest_name = name
+                self.named[name] = tuple(self.rest)
             elif parameter.kind is Parameter.VAR_KEYWORD:
                 self.keywords_name = name
-                for keyword in sorted(self.keywords):
-                    self.named[f"**{keyword}" if keyword in self.named else keyword] = self.keywords[keyword]
+                self._assign_remaining_keywords()
             else:
                 self._assign_argument(parameter)
-        self.positions_fit &= self.rest_name is not None or not self.rest
-        self.fits = self.positions_fit and (self.keywords_name is not None or not self.keywords)
+
+        if self.rest and self.rest_name is None:
+            self.positions_fit = False
+        #: Whether the signature accepts all keywords of the call.
+        self.keywords_fit = self.keywords_name is not None or not self.keywords
+        self.fits = self.positions_fit and self.keywords_fit
+
+    def _assign_remaining_keywords(self) -> None:
+        for keyword in sorted(self.keywords):
+            name = keyword
+            if name in self.named:  # `*args` or a positional-only parameter can have the same name
+                name = f"**{keyword}"
+            self.named[name] = self.keywords[keyword]
 
     def _assign_argument(self, parameter: Parameter) -> None:
         has_keyword = parameter.kind is not Parameter.POSITIONAL_ONLY and parameter.name in self.keywords
         if parameter.kind is not Parameter.KEYWORD_ONLY and self.rest:
             source = self.rest.pop(0)
-            self.positions_fit &= not has_keyword
+            if has_keyword:
+                self.positions_fit = False
         elif has_keyword:
             source = self.keywords.pop(parameter.name)
+        elif parameter.default is not Parameter.empty:
+            source = Default(parameter.default)
         else:
-            source = None if parameter.default is Parameter.empty else Default(parameter.default)
-            self.positions_fit &= source is not None
-        self.named[parameter.name] = Given(source.place, parameter.default) if isinstance(source, Given) else source
+            source = None
+            self.positions_fit = False
+
+        if isinstance(source, Given):
+            source = Given(source.place, parameter.default)
+        self.named[parameter.name] = source
 
 
 @dataclass(frozen=True)
@@ -144,36 +167,67 @@ def _own_signature(wrapper: Any) -> Signature:
     function = code_of(wrapper)
     if function is None:
         return _ANY_SIGNATURE
-    bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+
+    # A new function of the same code has neither `__wrapped__` nor `__signature__`.
+    bare = FunctionType(function.__code__, globals={}, argdefs=function.__defaults__, closure=function.__closure__)
     bare.__kwdefaults__ = function.__kwdefaults__
-    return _signature_of(bare if function is wrapper else MethodType(bare, wrapper))
+    if function is wrapper:
+        return _signature_of(bare)
+    return _signature_of(MethodType(bare, wrapper))
 
 
 def _is_transparent(function: Any) -> bool:
-    return str(function.__globals__.get("__name__")).partition(".")[0] in _TRANSPARENT_PACKAGES
+    module = str(function.__globals__.get("__name__"))
+    package = module.partition(".")[0]
+    return package in _TRANSPARENT_PACKAGES
 
 
-def _layers(body: Any, kinds: Iterable[type]) -> list[_Layer]:
-    """Return the functions that a call passes through, the body last."""
+def _class_layers(task_classes: Iterable[type]) -> list[_Layer]:
+    """Return the methods `__call__` that a call passes through before it reaches the method `run`."""
     layers = []
-    for method in (vars(kind).get("__call__") for kind in kinds):
-        method = inspect.unwrap(method) if inspect.isfunction(method) else None
-        if inspect.isfunction(method) and not _is_transparent(method):
-            layers.append(_Layer(method, _own_signature(method), forwarding_of_method(method), True, False))
-    is_method = is_hidden = False
-    for _ in range(_WRAPPERS_MAX):
-        if type(body) is MethodType:
-            body, is_method = body.__func__, True
-        wrapped = getattr(body, "__wrapped__", None)
-        if type(body) is FunctionType and wrapped is not None and _is_transparent(body):
-            body = wrapped
+    for task_class in task_classes:
+        method = vars(task_class).get("__call__")
+        if not inspect.isfunction(method):
             continue
-        forwarding = forwarding_of(body)
-        if forwarding is None or (forwarding.positional is None and hasattr(body, "__signature__")):
-            return [*layers, _Layer(body, _signature_of(body), None, is_method, is_hidden)]
-        layers.append(_Layer(code_of(body), _own_signature(body), forwarding, is_method, is_hidden))
-        body, is_method, is_hidden = forwarding.target, False, is_hidden or (wrapped is None and code_of(body) is not None)
+        method = inspect.unwrap(method)
+        if inspect.isfunction(method) and not _is_transparent(method):
+            layers.append(_Layer(method, _own_signature(method), forwarding_of_method(method), is_method=True, is_hidden=False))
     return layers
+
+
+def _decorator_layers(function: Any) -> list[_Layer]:
+    """Return the wrappers of the method `run`, the outermost first, and then the body."""
+    layers = []
+    is_method = False
+    is_hidden = False
+    for _ in range(_WRAPPERS_MAX):
+        if type(function) is MethodType:
+            function = function.__func__
+            is_method = True
+
+        wrapped = getattr(function, "__wrapped__", None)
+        is_wrapper_function = type(function) is FunctionType and wrapped is not None
+        if is_wrapper_function and _is_transparent(function):
+            function = wrapped
+            continue
+
+        forwarding = forwarding_of(function)
+        if forwarding is None or _counts_as_body(function, forwarding):
+            layers.append(_Layer(function, _signature_of(function), forwarding=None, is_method=is_method, is_hidden=is_hidden))
+            break
+
+        code = code_of(function)
+        layers.append(_Layer(code, _own_signature(function), forwarding, is_method=is_method, is_hidden=is_hidden))
+        if wrapped is None and code is not None:
+            is_hidden = True
+        is_method = False
+        function = forwarding.target
+    return layers
+
+
+def _counts_as_body(wrapper: Any, forwarding: Forwarding) -> bool:
+    """Return whether the signature that a wrapper declares is used, because its source does not show what it passes on."""
+    return forwarding.positional is None and hasattr(wrapper, "__signature__")
 
 
 class _ArgumentTrace:
@@ -190,52 +244,81 @@ class _ArgumentTrace:
         self.is_exact = True
         #: Whether a wrapper may have passed an argument on in a way that could not be traced.
         self.has_untraced = False
+
         hides_keywords = False
         for layer in layers:
-            own: list[Source] = [None] * layer.is_method
-            bound = _Binding(layer.signature, own + args, kwargs)
+            self_args: list[Source] = [None] if layer.is_method else []
+            bound = _Binding(layer.signature, self_args + args, kwargs)
             if not self.is_exact and not bound.positions_fit:
-                self.has_untraced |= any(args)
-                bound = _Binding(layer.signature, own, kwargs)
+                # An earlier wrapper has changed the positional arguments in an unknown way, so follow only the keywords.
+                if any(args):
+                    self.has_untraced = True
+                bound = _Binding(layer.signature, self_args, kwargs)
             self._record_arguments(bound, layer)
-            if layer.forwarding is None:
-                self.of_body = bound.named
-                self.has_untraced |= bool(bound.rest) and (
-                    bound.rest_name is None or _may_be_wrapper(layer, len(args) - len(bound.rest))
-                )
-                self.has_untraced |= hides_keywords and bound.keywords_name is None and bool(bound.keywords)
+
+            forwarding = layer.forwarding
+            if forwarding is None:
+                self._record_body(bound, layer, args_count=len(args), hides_keywords=hides_keywords)
                 break
-            hides_keywords |= layer.forwarding.hides_keywords
-            if layer.forwarding.positional is None:
-                self.is_exact = False
-                args = args if layer.forwarding.target is None else own + args
-            else:
-                args, kwargs = _forwarded_arguments(layer.forwarding, bound)
+
+            if forwarding.hides_keywords:
+                hides_keywords = True
+            if forwarding.positional is not None:
+                args, kwargs = _forwarded_arguments(forwarding, bound)
+                continue
+
+            # The wrapper's call is not understood.  Try the next layer with the same arguments.
+            self.is_exact = False
+            if forwarding.target is not None:
+                args = self_args + args
 
     def _record_arguments(self, bound: _Binding, layer: _Layer) -> None:
         for name, source in bound.named.items():
-            if isinstance(source, Given):
-                if not (layer.is_hidden and name in self.given):
+            match source:
+                case Given() if layer.is_hidden:
+                    self.given.setdefault(name, source)
+                case Given():
                     self.given[name] = source
-            elif source is None or (isinstance(source, Default) and name not in self.others):
-                self.others[name] = source
+                case Default():
+                    self.others.setdefault(name, source)
+                case None:
+                    self.others[name] = None
+
+    def _record_body(self, bound: _Binding, layer: _Layer, *, args_count: int, hides_keywords: bool) -> None:
+        """Record the arguments of the body.  If some are left over, a wrapper may pass them on under other names."""
+        self.of_body = bound.named
+        if bound.rest:
+            named_count = args_count - len(bound.rest)
+            if bound.rest_name is None or _may_be_wrapper(layer, named_count):
+                self.has_untraced = True
+        if hides_keywords and not bound.keywords_fit:
+            self.has_untraced = True
 
 
-def _may_be_wrapper(layer: _Layer, named: int) -> bool:
-    """Return whether a body with `*args` may be a wrapper whose function was not found.  `named`: how many others it has."""
-    return named == 0 or (inspect.isfunction(layer.function) and encloses_function(layer.function))
+def _may_be_wrapper(layer: _Layer, named_count: int) -> bool:
+    """Return whether a body with `*args` may be a wrapper whose function was not found.
+
+    `named_count`: how many positional arguments go to its named parameters.
+    """
+    if named_count == 0:
+        return True
+    return inspect.isfunction(layer.function) and encloses_function(layer.function)
 
 
 def _forwarded_arguments(forwarding: Forwarding, bound: _Binding) -> tuple[list[Source], dict[str, Source]]:
     """Return the arguments that a wrapper passes on."""
     args: list[Source] = []
     for passed in forwarding.positional or ():
-        args += (
-            bound.rest[passed.start :] if isinstance(passed, Rest) else [None if passed is None else bound.named.get(passed.name)]
-        )
-    kwargs = {
-        name: source for name, source in bound.keywords.items() if forwarding.passes_keywords and name not in forwarding.removed
-    }
+        if isinstance(passed, Rest):
+            args.extend(bound.rest[passed.start :])
+        elif isinstance(passed, Named):
+            args.append(bound.named.get(passed.name))
+        else:
+            args.append(None)
+
+    kwargs: dict[str, Source] = {}
+    if forwarding.passes_keywords:
+        kwargs = {name: source for name, source in bound.keywords.items() if name not in forwarding.removed}
     for name, passed in forwarding.keywords.items():
         if not isinstance(passed, Named):
             kwargs.setdefault(name, None)
@@ -253,45 +336,71 @@ class Places:
         self._declared = _Binding(parameters.declared, args, kwargs)
         self._trace = _ArgumentTrace(parameters.layers, args, kwargs)
         #: All arguments of the call by name, including the default values of the task function.
-        self.whole = self._declared.named if self._declared.fits else self._name_traced_arguments([*args, *kwargs.values()])
+        self.whole = self._declared.named
+        if not self._declared.fits:
+            self.whole = self._name_traced_arguments([*args, *kwargs.values()])
         #: The index and name of each declared parameter that does not get the caller's argument at that index, because a wrapper
         #: passes it another argument.
-        self.moved = {
-            (source.place, name)
-            for name, source in self._declared.named.items()
-            if isinstance(source, Given) and isinstance(source.place, int) and self._trace.given.get(name, source) != source
-        }
+        self.moved = self._moved_parameters()
+
+    def _moved_parameters(self) -> set[tuple[int, str]]:
+        moved = set()
+        for name, source in self._declared.named.items():
+            if not isinstance(source, Given) or not isinstance(source.place, int):
+                continue
+            if self._trace.given.get(name, source) != source:
+                moved.add((source.place, name))
+        return moved
 
     def _name_traced_arguments(self, arguments: list[Source]) -> dict[str, Source]:
-        whole = {name: source for name, source in self._trace.of_body.items() if source is not None}
-        named = [member for source in whole.values() for member in (source if isinstance(source, tuple) else (source,))]
-        names = {source: (name, source.default) for name, source in self._trace.given.items()}
-        others: dict[str, Source] = {}
+        """Name the arguments of a call that does not fit the declared signature: first the body's, then the wrappers'."""
+        of_body = {name: source for name, source in self._trace.of_body.items() if source is not None}
+        passed_to_body: list[Source] = []
+        for body_source in of_body.values():
+            if isinstance(body_source, tuple):
+                passed_to_body.extend(body_source)
+            else:
+                passed_to_body.append(body_source)
+
+        parameters = {source: (name, source.default) for name, source in self._trace.given.items()}
+        of_wrappers: dict[str, Source] = {}
         for source in arguments:
-            if isinstance(source, Given) and source not in named:
-                name, default = names.get(source, (str(source.place), Parameter.empty))
-                while name in whole or name in others:
-                    name = f"*{name}"
-                others[name] = Given(source.place, default, of_wrapper=True)
-        return whole | dict(sorted(others.items()))
+            if not isinstance(source, Given) or source in passed_to_body:
+                continue
+            name, default = parameters.get(source, (str(source.place), Parameter.empty))
+            while name in of_body or name in of_wrappers:
+                name = f"*{name}"
+            of_wrappers[name] = Given(source.place, default, of_wrapper=True)
+        return of_body | dict(sorted(of_wrappers.items()))
 
     def find(self, name: str) -> Source:
         """Return where the argument is, or None if that is unknown.  Raises `KeyError` if the call surely has none."""
-        declared, trace = self._declared, self._trace
+        declared = self._declared
+        trace = self._trace
         if name in trace.given:
             return trace.given[name]
         if name == declared.keywords_name and declared.keywords:
             return dict(sorted(declared.keywords.items()))
-        if name == declared.rest_name and not declared.fits:
-            return None if trace.has_untraced else trace.of_body.get(name)
-        if declared.fits and name in declared.named:
-            source = declared.named[name]
-            is_elsewhere = source in trace.of_body.values() or trace.others.get(name) is not None
-            if not (isinstance(source, Given) and is_elsewhere):
-                return source
+        if self._is_as_declared(name):
+            return declared.named[name]
+
         if trace.has_untraced:
             return None
+        if name == declared.rest_name and not declared.fits:
+            return trace.of_body.get(name)
         return trace.others[name]
+
+    def _is_as_declared(self, name: str) -> bool:
+        """Return whether the declared signature gives this parameter a value, and the trace does not contradict it."""
+        if not self._declared.fits or name not in self._declared.named:
+            return False
+        source = self._declared.named[name]
+        if not isinstance(source, Given):
+            return True
+
+        goes_to_other_parameter = source in self._trace.of_body.values()
+        gets_default = self._trace.others.get(name) is not None
+        return not goes_to_other_parameter and not gets_default
 
     def is_declared(self, name: str) -> bool:
         """Return False for a name that the declared signature would only accept in `**kwargs`."""
@@ -306,7 +415,8 @@ class Parameters:
 
     def __init__(self, body: Callable[..., Any], kinds: Iterable[type] = ()) -> None:
         self.declared = _signature_of(body)
-        self.layers = _layers(body, kinds)
+        #: The functions that a call passes through, the body last.
+        self.layers = _class_layers(kinds) + _decorator_layers(body)
         self._places = functools.lru_cache(_SHAPES_MAX)(functools.partial(Places, self))
 
     def places(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Places:
@@ -317,9 +427,25 @@ class Parameters:
         """Return the declared parameters, and those of the `wanted` names that a wrapper has or reads from its `**kwargs`."""
         known: set[str] = set()
         for layer in self.layers:
-            parameters = list(layer.signature.parameters.values())[layer.is_method :]
-            known |= {each.name for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)}
-            if layer.forwarding is not None and inspect.isfunction(layer.function):
-                known |= texts_of(layer.function) if any(each.kind is Parameter.VAR_KEYWORD for each in parameters) else set()
-        added = {name: Parameter(name, Parameter.KEYWORD_ONLY) for name in wanted if name in known and name.isidentifier()}
-        return {**added, **self.declared.parameters}
+            known |= _names_accepted_by(layer)
+
+        of_wrappers = {}
+        for name in wanted:
+            if name in known and name.isidentifier():
+                of_wrappers[name] = Parameter(name, Parameter.KEYWORD_ONLY)
+        return {**of_wrappers, **self.declared.parameters}
+
+
+def _names_accepted_by(layer: _Layer) -> set[str]:
+    """Return the names of a layer's parameters.  A wrapper with `**kwargs` may also accept any string in its code."""
+    parameters = list(layer.signature.parameters.values())
+    if layer.is_method:
+        parameters = parameters[1:]
+    variadic_kinds = Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD
+    names = {parameter.name for parameter in parameters if parameter.kind not in variadic_kinds}
+
+    is_wrapper = layer.forwarding is not None and inspect.isfunction(layer.function)
+    has_kwargs = any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters)
+    if is_wrapper and has_kwargs:
+        names |= texts_of(layer.function)
+    return names

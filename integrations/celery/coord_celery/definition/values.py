@@ -45,18 +45,29 @@ def without_process_details(key: str, values: Iterable[Any]) -> str:
             converter.plain(value)
         except (TypeError, RecursionError):
             continue  # do not raise, because this value may not be part of the key
+
     for members in converter.sets:
-        if not all(map(_has_fixed_hash, members)):
-            shown, ordered = (", ".join(map(repr, each)) for each in (members, sorted(members, key=text_of)))
-            key = key.replace(f"{{{shown}}}", f"{{{ordered}}}")
-    for each in converter.objects:
-        if (address := f" at {id(each):#x}") in key:
-            key = key.replace(address, f" {text_of(each)}")
+        if all(map(_has_fixed_hash, members)):
+            continue
+        sorted_members = sorted(members, key=text_of)
+        key = key.replace(_set_repr(members), _set_repr(sorted_members))
+
+    for instance in converter.objects:
+        address = f" at {id(instance):#x}"
+        if address in key:
+            key = key.replace(address, f" {text_of(instance)}")
     return key
 
 
+def _set_repr(members: Iterable[Any]) -> str:
+    return "{" + ", ".join(map(repr, members)) + "}"
+
+
 def _has_fixed_hash(value: Any) -> bool:
-    return all(map(_has_fixed_hash, value)) if isinstance(value, tuple | frozenset) else isinstance(value, Number | UUID)
+    """Return whether the value has the same hash in every process."""
+    if isinstance(value, tuple | frozenset):
+        return all(map(_has_fixed_hash, value))
+    return isinstance(value, Number | UUID)
 
 
 class _Converter:
@@ -82,6 +93,7 @@ class _Converter:
                 return str(value)
             case bytes():
                 return _plain_bytes(value)
+
         if id(value) in self._path:
             return {"__cycle__": self._path.index(id(value))}
         self._path.append(id(value))
@@ -99,6 +111,7 @@ class _Converter:
             case set() | frozenset():
                 self.sets.append(value)
                 return sorted((self.plain(member) for member in value), key=lambda member: json.dumps(member, sort_keys=True))
+
         if not self._accepts_objects:
             raise TypeError(f"a {type(value).__name__}")
         if len(self.objects) >= OBJECTS_MAX:
@@ -110,7 +123,9 @@ class _Converter:
 
     def _member_name(self, name: Any) -> str:
         plain = self.plain(name)
-        return plain if isinstance(plain, str) else json.dumps(plain, sort_keys=True)
+        if isinstance(plain, str):
+            return plain
+        return json.dumps(plain, sort_keys=True)
 
 
 def _serialized_state(value: Any) -> Any:
@@ -120,14 +135,23 @@ def _serialized_state(value: Any) -> Any:
             return JSONEncoder().default(value)  # type: ignore[no-untyped-call]
     except TypeError:
         pass  # the value's type is not registered with kombu
+
     try:
         reduce = copyreg.dispatch_table.get(type(value))
-        parts = value.__reduce_ex__(_PICKLE_PROTOCOL) if reduce is None else reduce(value)
+        if reduce is None:
+            parts = value.__reduce_ex__(_PICKLE_PROTOCOL)
+        else:
+            parts = reduce(value)
     except Exception as error:
         raise TypeError(f"a {type(value).__name__}") from error
     if isinstance(parts, str):  # pickle reduces a global object to its name
         return [getattr(value, "__module__", None), parts]
-    return [*parts[:3], *(list(members or ()) for members in parts[3:5])]
+
+    # The parts are a constructor, its arguments, the object's state, and iterators over its list items and its dict items.
+    state = list(parts[:3])
+    for items in parts[3:5]:
+        state.append(list(items or ()))
+    return state
 
 
 def _plain_bytes(value: bytes) -> str:

@@ -70,12 +70,19 @@ def forwarding_of(wrapper: Any) -> Forwarding | None:
     if isinstance(wrapper, functools.partial):
         positional = (*(None for _ in wrapper.args), Rest())
         return Forwarding(wrapper.func, positional, dict.fromkeys(wrapper.keywords), hides_keywords=False)
-    function, found = code_of(wrapper), None
+
+    function = code_of(wrapper)
+    forwarding = None
     if is_of_wrapt(wrapper):
-        found = _read_wrapt(wrapper._self_wrapper, wrapped)
-    if function is not None and (wrapped is not None or _may_be_bare_decorator(wrapper, function)):
-        found = _read_forwarding(function, functools.partial(_wrapped_call, wrapper, function))
-    return found or (None if wrapped is None else Forwarding(wrapped))
+        forwarding = _read_wrapt(wrapper._self_wrapper, wrapped)
+    elif function is not None:
+        may_be_wrapper = wrapped is not None or _may_be_bare_decorator(wrapper, function)
+        if may_be_wrapper:
+            forwarding = _read_forwarding(function, functools.partial(_wrapped_call, wrapper, function))
+
+    if forwarding is None and wrapped is not None:
+        return Forwarding(target=wrapped)  # a wrapper whose source is missing or not understood
+    return forwarding
 
 
 def is_of_wrapt(wrapper: Any) -> bool:
@@ -86,14 +93,19 @@ def is_of_wrapt(wrapper: Any) -> bool:
 def _read_wrapt(function: Any, wrapped: Any) -> Forwarding | None:
     """Read a function with the parameters `(wrapped, instance, args, kwargs)`, under any names."""
     function = getattr(function, "__func__", function)
-    if type(function) is not FunctionType or function.__code__.co_argcount < len(("wrapped", "instance", "args", "kwargs")):
+    if type(function) is not FunctionType:
         return None
-    target, _, args, kwargs = function.__code__.co_varnames[: function.__code__.co_argcount][-4:]
+    names = function.__code__.co_varnames[: function.__code__.co_argcount]
+    if len(names) < 4:
+        return None
+    target, _, args, kwargs = names[-4:]
 
     def recognize(call: ast.Call) -> _Call | None:
-        return (wrapped, call.args) if isinstance(call.func, ast.Name) and call.func.id == target else None
+        if isinstance(call.func, ast.Name) and call.func.id == target:
+            return wrapped, call.args
+        return None
 
-    return _read_forwarding(function, recognize, (args, kwargs))
+    return _read_forwarding(function, recognize, variadic=(args, kwargs))
 
 
 def forwarding_of_method(method: FunctionType) -> Forwarding:
@@ -105,16 +117,24 @@ def code_of(wrapper: Any) -> FunctionType | None:
     """Return the function that runs when `wrapper` is called: itself, or its method `__call__`."""
     if is_of_wrapt(wrapper):
         return None
-    function = wrapper if inspect.isfunction(wrapper) else inspect.getattr_static(type(wrapper), "__call__", None)
-    return function if inspect.isfunction(function) else None
+    if inspect.isfunction(wrapper):
+        return wrapper
+    method = inspect.getattr_static(type(wrapper), "__call__", None)
+    if inspect.isfunction(method):
+        return method
+    return None
 
 
 def _may_be_bare_decorator(wrapper: Any, function: FunctionType) -> bool:
     """Return whether this may be a decorator without `functools.wraps`."""
-    return bool(function.__code__.co_flags & _VARIADIC) and (wrapper is not function or encloses_function(function))
+    if not function.__code__.co_flags & _VARIADIC:
+        return False
+    is_callable_object = wrapper is not function
+    return is_callable_object or encloses_function(function)
 
 
 def _wrapped_call(wrapper: Any, function: FunctionType, call: ast.Call) -> _Call | None:
+    """Recognize a decorator's call of the function that it wraps: `function(...)` or `self.function(...)`."""
     wrapped = getattr(wrapper, "__wrapped__", None)
     match call.func:
         case ast.Name(name) if wrapped is not None or name in function.__code__.co_freevars:
@@ -123,13 +143,25 @@ def _wrapped_call(wrapper: Any, function: FunctionType, call: ast.Call) -> _Call
             target = inspect.getattr_static(wrapper, attribute, None)
         case _:
             return None
+
     if wrapped is not None:
-        return (target, call.args) if target is wrapped else None
-    is_variadic = any(isinstance(node, ast.Starred) for node in call.args) or any(node.arg is None for node in call.keywords)
-    return (target, call.args) if is_variadic and inspect.isfunction(target) else None
+        is_wrapped_function = target is wrapped
+    else:
+        is_wrapped_function = _unpacks_arguments(call) and inspect.isfunction(target)
+    if not is_wrapped_function:
+        return None
+    return target, call.args
+
+
+def _unpacks_arguments(call: ast.Call) -> bool:
+    """Return whether a call has an argument with `*` or `**`."""
+    if any(isinstance(argument, ast.Starred) for argument in call.args):
+        return True
+    return any(keyword.arg is None for keyword in call.keywords)
 
 
 def _next_call(call: ast.Call) -> _Call | None:
+    """Recognize a task class's call of the next `__call__`, or of `run`."""
     match call.func:
         case ast.Attribute(ast.Call(ast.Name("super")), "__call__") | ast.Attribute(ast.Name("self"), "run"):
             return None, call.args
@@ -148,20 +180,37 @@ def _read_forwarding(
     definition = _find_function_ast(function)
     if definition is None:
         return None
+
     reader = _WrapperReader(function, definition, variadic)
-    calls = (node for node in ast.walk(definition) if isinstance(node, ast.Call))
-    found = [reader.forwarding(*recognized, call.keywords) for call in calls if (recognized := recognize(call))]
-    if any(each.target is not found[0].target or each.positional != found[0].positional for each in found):
+    forwardings = []
+    for node in ast.walk(definition):
+        if not isinstance(node, ast.Call):
+            continue
+        if call := recognize(node):
+            target, args = call
+            forwardings.append(reader.forwarding(target, args, node.keywords))
+    if not forwardings:
         return None
-    return max(found, key=lambda each: len(each.keywords), default=None)
+
+    first = forwardings[0]
+    for other in forwardings[1:]:
+        if other.target is not first.target or other.positional != first.positional:
+            return None
+    return max(forwardings, key=lambda forwarding: len(forwarding.keywords))
 
 
 def texts_of(function: FunctionType) -> set[str]:
     """Return the strings that a function uses.  The names that it reads from its `**kwargs` are among them."""
     code = function.__code__
-    values = [*code.co_consts, *(_outer_variable(function, name) for name in (*code.co_freevars, *code.co_names))]
-    values += [member for value in values if isinstance(value, tuple | list | set | frozenset | dict) for member in value]
-    return {value for value in values if isinstance(value, str)}
+    values = list(code.co_consts)
+    for name in (*code.co_freevars, *code.co_names):
+        values.append(_outer_variable(function, name))
+
+    members: list[Any] = []
+    for value in values:
+        if isinstance(value, tuple | list | set | frozenset | dict):
+            members.extend(value)
+    return {value for value in values + members if isinstance(value, str)}
 
 
 def encloses_function(function: FunctionType) -> bool:
@@ -172,9 +221,12 @@ def encloses_function(function: FunctionType) -> bool:
 def _outer_variable(function: FunctionType, name: str) -> Any:
     """Return the value of a variable from outside of the function; None if there is none."""
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
-    with contextlib.suppress(ValueError):  # the cell is empty
-        return cells[name].cell_contents if name in cells else function.__globals__.get(name)
-    return None
+    if name not in cells:
+        return function.__globals__.get(name)
+    try:
+        return cells[name].cell_contents
+    except ValueError:  # the cell is empty
+        return None
 
 
 def _find_function_ast(function: FunctionType) -> _Definition | None:
@@ -189,16 +241,27 @@ def _definition_of_code(code: CodeType, file: str) -> _Definition | None:
         tree = _parse("".join(linecache.getlines(file)))
     except (SyntaxError, ValueError):
         return None
-    count = code.co_argcount + code.co_kwonlyargcount + (code.co_flags & _VARIADIC).bit_count()
-    found = [
-        node
-        for node in ast.walk(tree)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
-        and [*getattr(node, "decorator_list", ()), node][0].lineno == code.co_firstlineno
-        and getattr(node, "name", "<lambda>") == code.co_name
-        and _parameter_names(node) == set(code.co_varnames[:count])
-    ]
-    return found[0] if len(found) == 1 else None
+
+    definitions = [node for node in ast.walk(tree) if isinstance(node, _Definition)]
+    matches = [definition for definition in definitions if _is_source_of(definition, code)]
+    if len(matches) != 1:
+        return None
+    return matches[0]
+
+
+def _is_source_of(definition: _Definition, code: CodeType) -> bool:
+    """Return whether a definition has the first line, the name and the parameters of this code."""
+    first_line = definition.lineno
+    if decorators := getattr(definition, "decorator_list", None):
+        first_line = decorators[0].lineno
+    if first_line != code.co_firstlineno:
+        return False
+    if getattr(definition, "name", "<lambda>") != code.co_name:
+        return False
+
+    variadic_count = (code.co_flags & _VARIADIC).bit_count()
+    parameter_count = code.co_argcount + code.co_kwonlyargcount + variadic_count
+    return _parameter_names(definition) == set(code.co_varnames[:parameter_count])
 
 
 def _parse(source: str) -> ast.Module:
@@ -215,10 +278,25 @@ def _parameter_names(definition: _Definition) -> set[str]:
 
 def _unconditional_statements(statements: Any) -> Iterator[ast.stmt]:
     """Yield the statements that run once in each call."""
-    for statement in statements if isinstance(statements, list) else ():
+    if not isinstance(statements, list):  # the body of a lambda is an expression
+        return
+    for statement in statements:
         yield statement
         if isinstance(statement, ast.With | ast.AsyncWith | ast.Try):
             yield from _unconditional_statements(statement.body)
+
+
+def _unconditional_assignments(definition: _Definition) -> dict[str, ast.expr]:
+    """Return the expression that each call assigns to a variable, by the variable's name."""
+    values: dict[str, ast.expr] = {}
+    for statement in _unconditional_statements(definition.body):
+        match statement:
+            case ast.Assign([ast.Name(name)], value):
+                values[name] = value
+            case ast.Assign([ast.Tuple([*first, ast.Starred(ast.Name(name))])], value):
+                # Read `first, *rest = value` as `rest = value[1:]`.
+                values[name] = ast.Subscript(value, ast.Slice(ast.Constant(len(first))), ast.Load())
+    return values
 
 
 class _WrapperReader:
@@ -227,63 +305,86 @@ class _WrapperReader:
     def __init__(self, function: FunctionType, definition: _Definition, variadic: tuple[str, str] | None) -> None:
         self._function = function
         self._nodes = list(ast.walk(definition))
-        self._args = variadic[0] if variadic else definition.args.vararg and definition.args.vararg.arg
-        self._kwargs = variadic[1] if variadic else definition.args.kwarg and definition.args.kwarg.arg
         self._parameters = _parameter_names(definition)
-        self._assigned = Counter(node.id for node in self._nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
+
+        #: The names of the wrapper's `*args` and `**kwargs`.
+        self._args: str | None = getattr(definition.args.vararg, "arg", None)
+        self._kwargs: str | None = getattr(definition.args.kwarg, "arg", None)
+        if variadic is not None:
+            self._args, self._kwargs = variadic
+
+        #: How often each variable is assigned.
+        self._assigned = Counter[str]()
+        for node in self._nodes:
+            if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+                self._assigned[node.id] += 1
+
         #: The variables that are assigned exactly once, and unconditionally.
-        self._values: dict[str, ast.expr] = {}
-        for statement in _unconditional_statements(definition.body):
-            match statement:
-                case ast.Assign([ast.Name(name)], value):
-                    self._values[name] = value
-                case ast.Assign([ast.Tuple([*first, ast.Starred(ast.Name(name))])], value):
-                    self._values[name] = ast.Subscript(value, ast.Slice(ast.Constant(len(first))), ast.Load())
-        self._values = {name: value for name, value in self._values.items() if self._assigned[name] == 1}
+        self._values = {name: value for name, value in _unconditional_assignments(definition).items() if self._assigned[name] == 1}
 
     def forwarding(self, target: Any, args: list[ast.expr], keywords: list[ast.keyword]) -> Forwarding:
         """Return what a call with these arguments passes on."""
-        named = {node.arg: self._passed_argument(node.value, self._values) for node in keywords if node.arg is not None}
-        spread = [node.value for node in keywords if node.arg is None]
+        passed_keywords = {}
+        unpacked = []  # the expressions behind `**`
+        for keyword in keywords:
+            if keyword.arg is None:
+                unpacked.append(keyword.value)
+            else:
+                passed_keywords[keyword.arg] = self._passed_argument(keyword.value, self._values)
+
+        # Find what the wrapper does with its `**kwargs`.  Each use that is not understood may set a keyword.
         removed: set[str] = set()
-        understood = [node for node in spread if self._is_kwargs(node)]
-        hides = len(understood) < len(spread)
+        understood = list(unpacked)
         for node in self._nodes:
             match node:
-                case ast.Assign([ast.Subscript(owner, index)], value) if self._is_kwargs(owner) and (
-                    name := self._constant_string(index)
-                ):
-                    named[name] = self._passed_argument(value, self._values)
-                    understood.append(owner)
-                case ast.Call(ast.Attribute(owner, "pop"), [index, *_]) if self._is_kwargs(owner) and (
-                    name := self._constant_string(index)
-                ):
-                    removed.add(name)
-                    understood.append(owner)
+                case ast.Assign([ast.Subscript(owner, index)], value) if self._is_kwargs(owner):  # kwargs["name"] = value
+                    if name := self._constant_string(index):
+                        passed_keywords[name] = self._passed_argument(value, self._values)
+                        understood.append(owner)
+                case ast.Call(ast.Attribute(owner, "pop"), [index, *_]) if self._is_kwargs(owner):  # kwargs.pop("name")
+                    if name := self._constant_string(index):
+                        removed.add(name)
+                        understood.append(owner)
                 case ast.Call(ast.Attribute(owner, "get")) | ast.Subscript(owner, _, ast.Load()) | ast.Compare(_, _, [owner]):
-                    understood.append(owner)
-        hides |= any(self._is_kwargs(node) and node not in understood for node in self._nodes)
-        return Forwarding(target, self._resolve_arguments(args, self._values), named, frozenset(removed), bool(spread), hides)
+                    understood.append(owner)  # these only read
+
+        kwargs_uses = filter(self._is_kwargs, self._nodes)
+        has_unknown_use = any(node not in understood for node in kwargs_uses)
+        unpacks_other_dict = not all(map(self._is_kwargs, unpacked))
+        return Forwarding(
+            target=target,
+            positional=self._resolve_arguments(args, self._values),
+            keywords=passed_keywords,
+            removed=frozenset(removed),
+            passes_keywords=bool(unpacked),
+            hides_keywords=has_unknown_use or unpacks_other_dict,
+        )
 
     def _is_kwargs(self, node: ast.AST) -> bool:
         return isinstance(node, ast.Name) and node.id == self._kwargs
 
     def _constant_string(self, node: ast.expr) -> str | None:
         """Return the value of an expression if it is a constant string; otherwise None."""
-        value = node.value if isinstance(node, ast.Constant) else None
-        if isinstance(node, ast.Name) and node.id not in self._parameters and node.id not in self._assigned:
-            value = _outer_variable(self._function, node.id)
-        return value if isinstance(value, str) else None
+        match node:
+            case ast.Constant(str(text)):
+                return text
+            case ast.Name(name) if name not in self._parameters and name not in self._assigned:
+                value = _outer_variable(self._function, name)
+                if isinstance(value, str):
+                    return value
+        return None
 
     def _resolve_arguments(self, nodes: list[ast.expr], values: dict[str, ast.expr]) -> tuple[Passed | Rest, ...] | None:
+        """Return what these positional arguments pass on; None if that is unknown."""
         members: list[Passed | Rest] = []
         for node in nodes:
-            found = (
-                self._resolve_tuple(node.value, values) if isinstance(node, ast.Starred) else (self._passed_argument(node, values),)
-            )
-            if found is None:
+            if not isinstance(node, ast.Starred):
+                members.append(self._passed_argument(node, values))
+                continue
+            unpacked = self._resolve_tuple(node.value, values)
+            if unpacked is None:
                 return None
-            members += found
+            members.extend(unpacked)
         return tuple(members)
 
     def _resolve_tuple(self, node: ast.expr, values: dict[str, ast.expr]) -> tuple[Passed | Rest, ...] | None:
@@ -291,19 +392,35 @@ class _WrapperReader:
         match node:
             case ast.Name(name) if name in values and not isinstance(values[name], ast.List):  # a list may be changed later
                 return self._resolve_tuple(values[name], _without_variable(values, name))
-            case ast.Name(name) if name == self._args and (name in self._values or name not in self._assigned):
-                return None if name in values else (Rest(),)
+            case ast.Name(name) if self._is_original_args(name, values):
+                return (Rest(),)
             case ast.Tuple(members) | ast.List(members):
                 return self._resolve_arguments(members, values)
             case ast.BinOp(left, ast.Add(), right):
                 return self._resolve_arguments([ast.Starred(left, ast.Load()), ast.Starred(right, ast.Load())], values)
             case ast.Subscript(whole, ast.Slice(ast.Constant(int(start)), None, None)):
-                return (Rest(start),) if self._resolve_tuple(whole, values) == (Rest(),) else None
+                if self._resolve_tuple(whole, values) == (Rest(),):
+                    return (Rest(start),)
         return None
 
+    def _is_original_args(self, name: str, values: dict[str, ast.expr]) -> bool:
+        """Return whether a variable holds the `*args` that the wrapper was called with."""
+        if name != self._args:
+            return False
+        if name not in self._assigned:
+            return True
+        # In `args = (session, *args)`, the right side has the original.  `values` lacks a variable while its value is resolved.
+        return name in self._values and name not in values
+
     def _passed_argument(self, node: ast.expr, values: dict[str, ast.expr]) -> Passed:
+        """Return the one named argument that an expression depends on; None if there is no such argument."""
         names = set(self._arguments_used_by(node, values))
-        return Named(names.pop()) if len(names) == 1 and not names & {self._args, self._kwargs} else None
+        if len(names) != 1:
+            return None
+        name = names.pop()
+        if name in (self._args, self._kwargs):
+            return None
+        return Named(name)
 
     def _arguments_used_by(self, node: ast.AST, values: dict[str, ast.expr]) -> Iterator[str]:
         """Yield the names of the arguments that an expression uses."""

@@ -20,20 +20,25 @@ from coord_celery.messages import TaskMessage, queue_of
 from coord_celery.paths import is_lock_of
 from coord_celery.reports.queue_lengths import QueueLengths
 from coord_celery.reports.queues import AppReport, QueueReport, declared_queues, report_path
-from coord_celery.waiting.parking import parking_path
+from coord_celery.waiting.parking import parking_path, turns_by_key
 from coord_celery.worker.watch import Watch
 from coord_core import Client
 
 logger = logging.getLogger("coord.celery")
 
-#: In seconds: how long after it was sent a message can count as lost, how often that is checked, and how long workers can reply.
-LOST_S, CHECK_S, _REPLY_TIMEOUT_S = 60.0, 5.0, 2.0
+#: How long after it was sent a message can count as lost, in seconds.
+LOST_S = 60.0
+#: The interval of the checks, in seconds.
+CHECK_S = 5.0
+#: How long a check waits for the replies of the workers, in seconds.
+_REPLY_TIMEOUT_S = 2.0
+#: How many keys one request reads.
 _KEYS_MAX = 1_000
 #: A queue that the app does not declare is ignored when it has had no worker for this many seconds.  It may never be empty again.
 _ABANDONED_S = 600.0
 
 
-class _Sent(NamedTuple):
+class _SentMessage(NamedTuple):
     at_s: float
     #: The message's queue; None if another worker has sent it, or it may go to several queues.
     queue: str | None = None
@@ -42,7 +47,7 @@ class _Sent(NamedTuple):
 
 
 class LostTurns(Watch):
-    """The dispatcher calls `record_sent` for each task."""
+    """Checks periodically for lost messages.  The dispatcher calls `record_sent` for each task that it sends."""
 
     def __init__(self, app: Celery, client: Client) -> None:
         super().__init__(thread_name="coord-lost-turns", job="look for lost turns", interval_s=CHECK_S)
@@ -50,40 +55,63 @@ class LostTurns(Watch):
         self._lot = client.parking(parking_path(app))
         self._report = client.value(report_path(app.main))
         #: The last message sent to the broker for each key, until its task starts.
-        self._sent: dict[str, _Sent] = {}
+        self._sent: dict[str, _SentMessage] = {}
 
     def record_sent(self, key: str, message: TaskMessage) -> None:
-        queue = queue_of(self._app, message.options) if message.options.get("exchange") else message.options.get("routing_key")
-        self._sent[key] = _Sent(time.monotonic(), queue, message.headers.get("task"), message.headers.get("id"))
+        if message.options.get("exchange"):
+            queue = queue_of(self._app, message.options)
+        else:
+            queue = message.options.get("routing_key")
+        headers = message.headers
+        self._sent[key] = _SentMessage(at_s=time.monotonic(), queue=queue, task=headers.get("task"), task_id=headers.get("id"))
 
     def check(self) -> None:
         """Let the next tasks proceed where messages are lost.  Raises the errors of the cluster and of the broker."""
-        before, called, after, now_s = self._sent.copy(), set[str](), "", time.monotonic()
-        while (status := self._lot.info(_KEYS_MAX, after)) is not None and status.keys:
-            called.update(each.key for each in status.keys if each.called)
-            after = status.keys[-1].key
-        for key in before.keys() - called:
-            if self._sent[key] is before[key]:
-                del self._sent[key]
-        late = {key: sent for key in called if (sent := self._sent.setdefault(key, _Sent(now_s))).at_s + LOST_S <= now_s}
-        if not late:
+        overdue = self._overdue_messages()
+        if not overdue:
             return
-        empty = self._empty_queues({sent.queue for sent in late.values()})
-        if not empty or (prefetched := self._prefetched_task_names()) is None:
+        empty_queues = self._empty_queues({sent.queue for sent in overdue.values()})
+        if not empty_queues:
             return
-        for key, sent in late.items():
+        prefetched = self._prefetched_task_names()
+        if prefetched is None:
+            return
+
+        for key, sent in overdue.items():
             if self._stopping.is_set():  # the next dispatcher may have sent a later task of the key
                 return
-            if sent.queue not in empty or self._sent[key] is not sent:
+            if sent.queue not in empty_queues:
                 continue
-            if sent.task in prefetched or any(is_lock_of(name, key) for name in prefetched):
+            if self._sent[key] is not sent:  # the dispatcher has sent another task of the key during this check
                 continue
+            may_be_prefetched = sent.task in prefetched or any(is_lock_of(name, key) for name in prefetched)
+            if may_be_prefetched:
+                continue
+
             if self._lot.call_next(key).missing:
-                what = "has not come back from the broker, and may be lost; the next one goes on"
-                logger.warning("the task that has waited for %s (id %s) %s", key, sent.task_id, what)
+                problem = "has not come back from the broker, and may be lost; the next one goes on"
+                logger.warning("the task that has waited for %s (id %s) %s", key, sent.task_id, problem)
+
+    def _overdue_messages(self) -> dict[str, _SentMessage]:
+        """Update `_sent` from the cluster, and return the messages that were sent at least `LOST_S` ago, by their keys."""
+        sent_before = self._sent.copy()
+        now_s = time.monotonic()
+        called_keys = {key for key, turns in turns_by_key(self._lot, page_size=_KEYS_MAX) if turns}
+
+        # Forget the tasks that have started.  Keep a message that the dispatcher has recorded while the keys were read.
+        for key in sent_before.keys() - called_keys:
+            if self._sent[key] is sent_before[key]:
+                del self._sent[key]
+
+        overdue = {}
+        for key in called_keys:
+            sent = self._sent.setdefault(key, _SentMessage(at_s=now_s))
+            if sent.at_s + LOST_S <= now_s:
+                overdue[key] = sent
+        return overdue
 
     def _empty_queues(self, queues: set[str | None]) -> set[str | None]:
-        """Return those that are known to be empty.  None stands for all queues of the app."""
+        """Return the queues that are known to be empty.  None stands for all queues of the app."""
         empty = set()
         with connections.opened(connections.for_reading(self._app)) as connection:
             lengths = QueueLengths(connection)
@@ -97,23 +125,35 @@ class LostTurns(Watch):
         """Return the queues that the app declares, and those that any of its workers has consumed lately."""
         names = {*self._app.amqp.queues, *declared_queues(self._app)}
         stored = self._report.get()
-        if stored is not None and (report := AppReport.decode(stored.value)):
+        report = None if stored is None else AppReport.decode(stored.value)
+        if report is not None:
             names.update(queue.name for queue in report.queues if _is_in_use(queue))
         return sorted(names)
 
     def _prefetched_task_names(self) -> set[str] | None:
-        """Return the tasks that workers have received and not started, as far as they answer; None if even this one is too busy."""
+        """Return the names of the tasks that workers have received and not started.
+
+        Only workers that reply count.  Return None if even this worker is too busy to reply.
+        """
         connection = connections.for_writing(self._app)
-        if not (self._app.conf.worker_enable_remote_control and connection.supports_exchange_type("fanout")):
+        has_remote_control = self._app.conf.worker_enable_remote_control and connection.supports_exchange_type("fanout")
+        if not has_remote_control:
             return prefetched_here()
+
         with connections.opened(connection):
             replies = ask_workers(self._app, connection, "reserved", _REPLY_TIMEOUT_S)
         if not replies and runs_tasks():
             return None
-        return {request["name"] for requests in replies if isinstance(requests, list) for request in requests}
+
+        names: set[str] = set()
+        for reply in replies:
+            if isinstance(reply, list):
+                names.update(request["name"] for request in reply)
+        return names
 
 
 def _is_in_use(queue: QueueReport) -> bool:
     if queue.left_at is None:
         return False
-    return queue.left_at == 0 or time.time() < queue.left_at + _ABANDONED_S
+    has_worker = queue.left_at == 0
+    return has_worker or time.time() < queue.left_at + _ABANDONED_S

@@ -17,7 +17,7 @@ array: body, headers, options, and with a signing key the signature.  Release 0.
 
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
@@ -58,11 +58,12 @@ from coord_core.protocol.parking import GRACE_MS_DEFAULT, GRACE_MS_MAX
 #: that holds it, and for a task that was sent back the reason.
 WAITING = "WAITING"
 
-#: For how many seconds the cluster keeps the room for a task whose turn it is.
+#: For how many seconds the cluster reserves the locks and permits of a task whose turn it is.
 CLAIM_S = CLAIM_MS_DEFAULT / 1000
 
 #: The shortest and the longest timeout of a waiting task, in seconds.  After the longest, the task starts to wait anew.
-_PARKED_S_MIN, _PARKED_S_MAX = 0.1, 365 * 86400.0
+_PARKED_S_MIN = 0.1
+_PARKED_S_MAX = 365 * 86400.0
 
 #: The dispatcher sets these options itself.
 _OWN_OPTIONS = frozenset({"body", "headers"})
@@ -93,17 +94,21 @@ def location_of(app: Celery, key: str, id: str) -> Location:
 
 
 def wait_of(task: Task, demand: Demand, headers: dict[str, Any], *, timeout: float | None, waiting_max: int) -> tuple[str, Wait]:
-    """Return the id and the terms with which the running task's message waits for its needs, with more `headers`."""
+    """Return the id and the `Wait` that park the running task's message if it cannot start.  `headers` are added to the message."""
     id, message = _message_of(task)
     message.headers.update(headers)
-    wait, timeout = _wait(task, demand, id, message), _cap_timeout_at_expiry(task, timeout)
+    wait = _wait(task, demand, id, message)
+
+    timeout = _cap_timeout_at_expiry(task, timeout)
     wait_ms = None if timeout is None else math.ceil(1000 * timeout)
     return id, replace(wait, wait_ms=wait_ms, waiting_max=int(waiting_max), label=_label_of(task.request.id))
 
 
 def spare_wait(task: Task, demand: Demand, waiting_id: str) -> tuple[str, Wait]:
-    """Return the same for the running task's arguments as the spare of a task that waits, in place of an earlier spare."""
-    id, message = spare_id(waiting_id), TaskMessage.of_run(task.request, headers_of_copies(task.request, None))
+    """Return the id and the `Wait` that park the running call as the spare of a waiting task.  It replaces an earlier spare."""
+    id = spare_id(waiting_id)
+    headers = headers_of_copies(task.request, held_s=None)
+    message = TaskMessage.of_run(task.request, headers)
     spare = message.as_new_call(task.app, task.request)
     spare.headers[SPARE_HEADER] = id
     return id, replace(_wait(task, demand, id, spare), replace=True)
@@ -111,31 +116,46 @@ def spare_wait(task: Task, demand: Demand, waiting_id: str) -> tuple[str, Wait]:
 
 def _wait(task: Task, demand: Demand, id: str, message: TaskMessage) -> Wait:
     stored = _encode_for_parking(task, message, demand.key, id)
-    done = run_record_path(task, message.headers[PARKED_HEADER].partition(" ")[0])
+    message_id = message.headers[PARKED_HEADER].partition(" ")[0]
+    done = run_record_path(task, message_id)
     return Wait(stored, claim_ms=round(1000 * CLAIM_S), grace_ms=demand.grace_ms, group=demand.group, done=done)
 
 
 def park(task: Task, lock: str, *, timeout: float | None, joins: str | None = None) -> None:
     """Park the running task's message until one lock is free.  Raises `CoordError`.
 
-    `joins`: the task whose result it takes over.  All such messages come back at once, and the others one by one.
+    `joins`: the id of the task whose result this task will return.  Each joining task waits under a key of its own, so all of them
+    return to the broker at once.  Other tasks return one by one.
     """
     id, message = _message_of(task)
-    key, options = lock if joins is None else f"{lock} {id}", task.coord_options
-    message.headers.update({} if joins is None else {JOINED_HEADER: joins})
-    grace_ms = GRACE_MS_MAX if options._keeps_order and not (options.limits or joins) else GRACE_MS_DEFAULT
-    stored, timeout = _encode_for_parking(task, message, key, id), _cap_timeout_at_expiry(task, timeout)
-    if _parking_lot(task).park(key, id, stored, lock=lock, timeout=timeout, grace=grace_ms / 1000) is None:
+    key = lock
+    if joins is not None:
+        key = f"{lock} {id}"
+        message.headers[JOINED_HEADER] = joins
+
+    options = task.coord_options
+    keeps_turn = options._keeps_order and not options.limits
+    if keeps_turn and not joins:
+        grace_ms = GRACE_MS_MAX
+    else:
+        grace_ms = GRACE_MS_DEFAULT
+
+    stored = _encode_for_parking(task, message, key, id)
+    timeout = _cap_timeout_at_expiry(task, timeout)
+    parked = _parking_lot(task).park(key, id, stored, lock=lock, timeout=timeout, grace=grace_ms / 1000)
+    if parked is None:
         raise errors.LimitExceeded("no more tasks can wait for this lock")
 
 
 def end_waits(app: Celery, task_ids: Iterable[object]) -> None:
     """Send these tasks to a worker now, if they wait for their needs.  Raises `CoordError`."""
-    Jobs(app.coord_link.client()).expire(parking_path(app), [*map(_label_of, task_ids)])
+    jobs = Jobs(app.coord_link.client())
+    labels = [_label_of(task_id) for task_id in task_ids]
+    jobs.expire(parking_path(app), labels)
 
 
 def _label_of(task_id: object) -> str:
-    return parked_id(str(task_id), 0, 0)
+    return parked_id(str(task_id), retries=0, replacements=0)
 
 
 def unpark_spare(task: Task, key: str) -> None:
@@ -148,13 +168,30 @@ def unpark(task: Task, key: str) -> None:
     _parking_lot(task).unpark(key, piece_id(task.request))
 
 
-def piece_id(request: Any, number: str | None = None) -> str:
-    """Return the id under which a message is parked.  Its copies have the same one, and other messages another."""
-    headers, number = request.headers or {}, number or number_of(request)
-    if SPARE_HEADER in headers and PARKED_HEADER in headers and not request.retries:
+def piece_id(request: Any, message_id: str | None = None) -> str:
+    """Return the id under which a message is parked.  Only copies of the same message have the same id."""
+    headers = request.headers or {}
+    message_id = message_id or number_of(request)
+    is_parked_spare = SPARE_HEADER in headers and PARKED_HEADER in headers
+    if is_parked_spare and not request.retries:
         return str(headers[SPARE_HEADER])
-    own = first_number(number) if number is not None and may_share_id(headers) else None
-    return parked_id(str(request.id), request.retries, request.replaced_task_nesting, own)
+
+    first_message_id = None
+    if message_id is not None and may_share_id(headers):
+        first_message_id = first_number(message_id)
+    return parked_id(str(request.id), request.retries, request.replaced_task_nesting, first_message_id)
+
+
+def turns_by_key(lot: ParkingLot, *, page_size: int) -> Iterator[tuple[str, int]]:
+    """Yield each key of the lot, and how many of its tasks have their turn but have not started.  Raises `CoordError`."""
+    after = ""
+    while True:
+        page = lot.info(page_size, after)
+        if page is None or not page.keys:
+            return
+        for status in page.keys:
+            yield status.key, status.called
+        after = page.keys[-1].key
 
 
 def _parking_lot(task: Task) -> ParkingLot:
@@ -167,27 +204,34 @@ def _cap_timeout_at_expiry(task: Task, timeout: float | None) -> float | None:
     expiry = expiry_of(task.request)
     if expiry is None:
         return timeout
-    return min(max(_PARKED_S_MIN, expiry - time.time()), _PARKED_S_MAX if timeout is None else timeout)
+    if timeout is None:
+        timeout = _PARKED_S_MAX
+    until_expiry_s = max(_PARKED_S_MIN, expiry - time.time())
+    return min(until_expiry_s, timeout)
 
 
 def _message_of(task: Task) -> tuple[str, TaskMessage]:
     """Return the id under which the running task's message is parked, and the message."""
     request = task.request
-    headers, number = headers_of_copies(request, held_long_s(task)), number_of(request)
-    # a redelivered message without an id must wait under the same name as its original
-    if number is None and not is_redelivered(request):
-        number = new_number()
-        headers |= {NUMBER_HEADER: number, GIVEN_ID_HEADER: True}
+    headers = headers_of_copies(request, held_long_s(task))
+    message_id = number_of(request)
+    # A redelivered message gets no new id, because it must wait under the same name as its original.
+    if message_id is None and not is_redelivered(request):
+        message_id = new_number()
+        headers[NUMBER_HEADER] = message_id
+        headers[GIVEN_ID_HEADER] = True
+
     message = TaskMessage.of_run(request, headers)
     message.headers.pop(JOINED_HEADER, None)
     message.headers.pop(LINE_HEADER, None)
-    return piece_id(request, number), message
+    return piece_id(request, message_id), message
 
 
 def _encode_for_parking(task: Task, message: TaskMessage, key: str, id: str) -> bytes:
-    """Return a message as the cluster stores it."""
-    parked_header = ParkedHeader(message.headers.get(NUMBER_HEADER) or new_number(), key)
-    message.headers.update({PARKED_HEADER: parked_header.header(), PROJECT_HEADER: str(task._coord_link.settings.project)})
+    """Add the headers of a parked task to the message, and return it as the cluster stores it."""
+    message_id = message.headers.get(NUMBER_HEADER) or new_number()
+    message.headers[PARKED_HEADER] = ParkedHeader(message_id, key).header()
+    message.headers[PROJECT_HEADER] = str(task._coord_link.settings.project)
     return encode_message(message.compressed(), Keyring.read(task.app), location_of(task.app, key, id))
 
 
@@ -220,30 +264,33 @@ def encode_message(parked: TaskMessage, keyring: Keyring, location: Location) ->
     message = _encode(parked.packed())
     if not keyring.keys:
         return message
-    signed = _decode_signed(message)
-    return _encode(replace(signed, signature=keyring.sign(*signed.facts(location))))
+    envelope = _decode_signed(message)
+    signature = keyring.sign(*envelope.facts(location))
+    return _encode(replace(envelope, signature=signature))
 
 
 def check_signature(message: bytes, keyring: Keyring, location: Location) -> None:
     """Raise `TaskRefused` if the message's signature is not accepted, or the message cannot be read."""
     try:
-        signed = _decode_signed(message)
+        envelope = _decode_signed(message)
     except (msgspec.DecodeError, RecursionError) as error:
         raise _unreadable_error(error) from error
-    if fault := keyring.fault(signed.signature, *signed.facts(location)):
+    if fault := keyring.fault(envelope.signature, *envelope.facts(location)):
         raise TaskRefused(fault)
 
 
 def decode_message(message: bytes) -> TaskMessage:
-    """Return what can be published.  Raises `TaskRefused` if the message is damaged, or of a release that packs in another way."""
+    """Return the message, ready to be published.  Raises `TaskRefused` if it is damaged, or has the format of another release."""
     try:
         parked = _decode(message)
     except (msgspec.DecodeError, RecursionError) as error:
         raise _unreadable_error(error) from error
+
     if ParkedHeader.from_headers(parked.headers) is None:
         raise TaskRefused(f"it cannot be read: the header {PARKED_HEADER} is missing")
     if unexpected := sorted((LOCAL_OPTIONS | _OWN_OPTIONS) & parked.options.keys()):
         raise TaskRefused(f"it cannot be read: a waiting task has no option {', '.join(unexpected)}")
+
     parked = parked.unpacked()
     if "task" in parked.headers:  # otherwise the message has Celery's former format, whose only content is the body
         _check_task(parked)
@@ -252,16 +299,23 @@ def decode_message(message: bytes) -> TaskMessage:
 
 def _check_task(parked: TaskMessage) -> None:
     """Raise `TaskRefused` if the message would crash the workers that get it."""
+    headers = dict(parked.headers)
+    if isinstance(headers.get("id"), UUID | int):  # a caller may give such an id, but `CeleryHeaders` accepts only text
+        headers["id"] = ""
+
+    is_body_valid = True  # only JSON is safe to decode here
     try:
-        # A caller can also give a UUID or a number as the id.
-        msgspec.convert(parked.headers | ({"id": ""} if isinstance(parked.headers.get("id"), UUID | int) else {}), CeleryHeaders)
+        msgspec.convert(headers, CeleryHeaders)
         msgspec.convert(parked.options, _Options)
-        body = parked.read_call() if parked.options.get("content_type") == "application/json" else [None] * 3
+        if parked.options.get("content_type") == "application/json":
+            body = parked.read_call()
+            is_body_valid = isinstance(body, list) and len(body) == 3
     except (msgspec.ValidationError, ValueError, RecursionError) as error:
         raise _unreadable_error(error) from error
+
     if "id" not in parked.headers:
         raise TaskRefused("it cannot be read: the header id is missing")
-    if not isinstance(body, list) or len(body) != 3:
+    if not is_body_valid:
         raise TaskRefused("it cannot be read: its body must be a list of arguments, keyword arguments and callbacks")
 
 

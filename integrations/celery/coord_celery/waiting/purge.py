@@ -1,7 +1,7 @@
 """Finds the waiting calls that a purge deletes (`commands/purge.py`).  Changes nothing.
 
-Tasks of several names and projects can wait under one key, so only a message tells whether it is selected.  The purge acts on what
-a message says, so it trusts only those that the dispatcher would send, and decodes only the bodies that a worker would.
+Tasks of several names and projects can wait under one key, so the purge must read each message to select it.  It trusts only the
+messages that the dispatcher would send, and decodes only the bodies that a worker would decode.
 """
 
 import re
@@ -17,7 +17,7 @@ from coord_celery.messages import COMPRESSION_HEADER, PROJECT_HEADER, TaskMessag
 from coord_celery.paths import WORKFLOW_TASK, is_lock_of, limit_of_rate, project_path
 from coord_celery.project import Project
 from coord_celery.signing import Keyring
-from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
+from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path, turns_by_key
 from coord_core import Client, errors
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.parking import PIECES_NAMED_MAX, Delivery
@@ -62,7 +62,7 @@ class Holders:
         self._labels: dict[str, set[str]] = {}
 
     def is_running(self, call: WaitingCall) -> bool:
-        """Return whether a task with the id of a call has what that call waits for."""
+        """Return whether a task with this call's id holds the lock or a permit that the call waits for."""
         if call.gate not in self._labels:
             self._labels[call.gate] = self._read(call.gate)
         return call.task_id in self._labels[call.gate]
@@ -73,8 +73,12 @@ class Holders:
         except errors.WrongType as error:
             if error.details.get("type") != "semaphore":
                 return set()
-            return {party.owner.label for party in self._client.semaphore(path, 1).holders(_HOLDERS_MAX)}
-        return set() if holder is None else {holder.owner.label}
+            holders = self._client.semaphore(path, limit=1).holders(_HOLDERS_MAX)
+            return {party.owner.label for party in holders}
+
+        if holder is None:
+            return set()
+        return {holder.owner.label}
 
 
 class Backlog:
@@ -102,9 +106,12 @@ class Backlog:
         lot = parking_path(self._app)
         for piece, has_turn in self._pieces_of(lot):
             self._add(lot, piece, key=piece.key, has_turn=has_turn)
-        kept = project_path(lot, self.project.name)
-        for piece, has_turn in self._pieces_of(kept):
-            self._add(kept, piece, key=piece.key.partition(" ")[2], has_turn=has_turn)
+
+        kept_lot = project_path(lot, self.project.name)
+        for piece, has_turn in self._pieces_of(kept_lot):
+            original_key = piece.key.partition(" ")[2]  # without the prefix of `KeptTasks`
+            self._add(kept_lot, piece, key=original_key, has_turn=has_turn)
+
         self.calls.sort(key=lambda call: call.piece.ticket, reverse=True)
 
     def _pieces_of(self, lot: str) -> list[tuple[Delivery, bool]]:
@@ -122,17 +129,23 @@ class Backlog:
                 self.of_other_projects[str(owner)] += 1
                 return
             check_signature(piece.message, self._keyring, location_of(self._app, key, piece.id))
-            names = message.headers if "task" in message.headers else _read_old_body(self._app, message)
+            if "task" in message.headers:
+                fields = message.headers
+            else:
+                fields = _read_old_body(self._app, message)
         except TaskRefused as error:
             if self._may_be_selected(key):
                 self.refused[str(error)] += 1
             return
+
         gate = _KEY_SUFFIX.sub("", key.removesuffix(f" {piece.id}"))
-        call = WaitingCall(lot=lot, piece=piece, task=str(names["task"]), task_id=str(names["id"]), gate=gate, has_turn=has_turn)
+        call = WaitingCall(lot=lot, piece=piece, task=str(fields["task"]), task_id=str(fields["id"]), gate=gate, has_turn=has_turn)
         queue = queue_of(self._app, message.options) or str(message.options.get("routing_key"))
         self.tasks.add(call.task)
         self.queues.add(queue)
-        if not (self._selection.has_task(call.task) and self._selection.has_queue(queue)):
+
+        is_selected = self._selection.has_task(call.task) and self._selection.has_queue(queue)
+        if not is_selected:
             return
         if key == gate and self._holders.is_running(call):
             return  # a copy of a running message, which is the only one left if that worker dies
@@ -141,21 +154,24 @@ class Backlog:
     def count_turns(self) -> tuple[int, bool]:
         """Return how many turns of selected calls have not reached a worker, and whether that is exact or an upper bound.
 
-        The cluster has only the key of a turn that was sent.
+        After the dispatcher has sent a message, the cluster knows only its key, and not its task or queue.
         """
         lot = self._client.parking(parking_path(self._app))
-        selected = {call.piece.id for call in self.calls}
-        unsent = (piece for piece in Jobs(self._client).uncommitted(lot.path) if not piece.expired)
-        of_others = Counter(piece.key for piece in unsent if piece.id not in selected)
-        count, after = 0, ""
+        selected_ids = {call.piece.id for call in self.calls}
+        unselected_turns = Counter[str]()
+        for piece in Jobs(self._client).uncommitted(lot.path):
+            if not piece.expired and piece.id not in selected_ids:
+                unselected_turns[piece.key] += 1
+
+        count = 0
         is_exact = self._selection.queues is None and not self.of_other_projects
-        while (status := lot.info(PIECES_NAMED_MAX, after)) is not None and status.keys:
-            for each in status.keys:
-                turns = each.called - of_others[each.key]
-                if turns > 0 and self._may_be_selected(each.key):
-                    count += turns
-                    is_exact &= all(map(self._selection.has_task, self._tasks_under(each.key)))
-            after = status.keys[-1].key
+        for key, all_turns in turns_by_key(lot, page_size=PIECES_NAMED_MAX):
+            turns = all_turns - unselected_turns[key]
+            if turns <= 0 or not self._may_be_selected(key):
+                continue
+            count += turns
+            if not all(map(self._selection.has_task, self._tasks_under(key))):
+                is_exact = False
         return count, is_exact
 
     def _may_be_selected(self, key: str) -> bool:
@@ -165,8 +181,12 @@ class Backlog:
 
     def _tasks_under(self, key: str) -> list[str]:
         """Return the names of the tasks whose calls can wait under a key."""
-        if owners := [name for name in {*self._app.tasks, *self.tasks} if is_lock_of(name, key)]:
+        task_names = {*self._app.tasks, *self.tasks}
+        owners = [name for name in task_names if is_lock_of(name, key)]
+        if owners:
             return owners
+
+        # The key is not that of a task's own lock, so it belongs to a workflow or to a shared limit.
         path = _KEY_SUFFIX.sub("", key)
         if path == key:
             owners.append(WORKFLOW_TASK)
@@ -179,27 +199,30 @@ class Backlog:
 
 def limits_by_task(app: Celery) -> dict[str, list[str]]:
     """Return the paths of the shared limits of each singleton or limited task."""
-    guarded = (task for task in app.tasks.values() if hasattr(task, "coord_options"))
-    return {task.name: [limit._root for limit in task.coord_options.limits] for task in guarded}
+    paths = {}
+    for task in app.tasks.values():
+        if hasattr(task, "coord_options"):
+            paths[task.name] = [limit._root for limit in task.coord_options.limits]
+    return paths
 
 
 def request_of(app: Celery, call: WaitingCall) -> Context:
     """Return the request that a worker would make.  It has no arguments, chain or chord if the body cannot be decoded."""
     message = decode_message(call.piece.message)
-    facts = dict(message.headers)
+    fields = dict(message.headers)
     match _read_body(app, message):
-        case [args, kwargs, dict(followers)]:
-            facts.update(followers, args=args, kwargs=kwargs)
+        case [args, kwargs, dict(callbacks)]:
+            fields.update(callbacks, args=args, kwargs=kwargs)
         case dict(old_body):
-            facts.update(old_body, group=old_body.get("group") or old_body.get("taskset"))
-    facts.update(
+            fields.update(old_body, group=old_body.get("group") or old_body.get("taskset"))
+    fields.update(
         id=call.task_id,
         headers=own_headers(message.headers),
         reply_to=message.options.get("reply_to"),
         correlation_id=message.options.get("correlation_id"),
         delivery_info={name: message.options.get(name) for name in ("exchange", "routing_key")},
     )
-    return Context(facts)
+    return Context(fields)
 
 
 def _read_old_body(app: Celery, message: TaskMessage) -> dict[str, Any]:
@@ -212,11 +235,12 @@ def _read_old_body(app: Celery, message: TaskMessage) -> dict[str, Any]:
 
 def _read_body(app: Celery, message: TaskMessage) -> Any:
     """Return None if the body is damaged, or the app does not accept its content type."""
-    body, options = message.body, message.options
+    body = message.body
+    options = message.options
     accept = serialization.prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
     try:
         if method := message.headers.get(COMPRESSION_HEADER):
             body = compression.decompress(body, method)  # type: ignore[no-untyped-call]
         return serialization.loads(body, options.get("content_type"), options.get("content_encoding"), accept=accept)  # type: ignore[no-untyped-call]
-    except Exception:  # noqa: BLE001 - each serializer and compression has its own
+    except Exception:  # noqa: BLE001 - each serializer and compression has its own errors
         return None

@@ -29,7 +29,7 @@ _EXPIRES_S = 0.001
 
 
 class KeptTasks:
-    """A parking lot of such tasks, with their messages unchanged.  Calls raise the errors of `ParkingLot`."""
+    """A parking lot for tasks that are not sent, with their messages unchanged.  Calls raise the errors of `ParkingLot`."""
 
     def __init__(self, client: Client, path: str) -> None:
         self._lot = client.parking(path)
@@ -40,7 +40,7 @@ class KeptTasks:
         return cls(client, project_path(parking_path(app), project.name))
 
     def add(self, piece: Piece) -> None:
-        """Keep a task that was called from another lot.  Raises `TaskRefused` if there are too many."""
+        """Keep a task that another lot has handed out.  Raises `TaskRefused` if this lot is full."""
         try:
             self._lot.park(_key_of(piece), piece.id, piece.message, lock=f"{self._lot.path}/lock", timeout=_EXPIRES_S)
         except errors.LimitExceeded as error:
@@ -50,27 +50,32 @@ class KeptTasks:
         self._lot.unpark(_key_of(piece), piece.id)
 
     def __len__(self) -> int:
-        status = self._lot.info(1)
+        status = self._lot.info(limit=1)
         return 0 if status is None else status.pieces
 
     def __iter__(self) -> Iterator[Piece]:
-        """Yield all as they were added, the oldest first.  Raises `Busy` if another process does the same."""
+        """Yield the tasks with their original keys, the oldest first.  Raises `Busy` if another process is reading them."""
         if not len(self):
             return
         with self._lot.consume(commit=False) as pieces:
             pieces.start()
             if not pieces.is_consumer_locally():
                 raise errors.Busy(f"another process reads {self._lot.path}; try again when it has ended")
+
             # Only this consumer removes tasks, so the count cannot shrink while it reads them.
-            status = self._lot.info(1)
-            for _ in range(0 if status is None else status.uncommitted):
+            status = self._lot.info(limit=1)
+            if status is None:
+                return
+            for _ in range(status.uncommitted):
                 piece = next(pieces)
-                how, _, key = piece.key.partition(" ")
-                yield replace(piece, key=key, expired=how == "expired")
+                prefix, _, key = piece.key.partition(" ")
+                yield replace(piece, key=key, expired=prefix == "expired")
 
 
 def _key_of(piece: Piece) -> str:
-    return f"{'expired' if piece.expired else 'ok'} {piece.key}"
+    """Return the key under which a task is kept.  All kept tasks expire, so a prefix records whether it had expired before."""
+    prefix = "expired" if piece.expired else "ok"
+    return f"{prefix} {piece.key}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +115,7 @@ class RefusedTasks:
         self._tasks = KeptTasks(client, app_path(app.main, "refused"))
 
     def add(self, piece: Piece, why: str) -> None:
-        """Refuse a task that was called, and let the next one of its key be called."""
+        """Refuse a task whose turn it is, and give the turn to the next task of its key."""
         logger.error("task %s, which waited for %s, is refused: %s; see `celery -A APP coord refused ls`", piece.id, piece.key, why)
         try:
             self._tasks.add(piece)
@@ -122,9 +127,14 @@ class RefusedTasks:
         return len(self._tasks)
 
     def __iter__(self) -> Iterator[RefusedTask]:
-        """Yield all, the oldest first, then those of projects without a worker.  Raises `Busy` if another process does the same."""
-        paths = listed_paths(self._client, self._app.coord_link.settings.namespace, f"{parking_path(self._app)}-", "parking")
-        for tasks in (self._tasks, *(KeptTasks(self._client, path) for path in sorted(paths))):
+        """Yield the refused tasks, the oldest first, and then the tasks of projects without a worker.
+
+        Raises `Busy` if another process is reading them.
+        """
+        namespace = self._app.coord_link.settings.namespace
+        paths = listed_paths(self._client, namespace, f"{parking_path(self._app)}-", "parking")
+        tasks_of_projects = [KeptTasks(self._client, path) for path in sorted(paths)]
+        for tasks in (self._tasks, *tasks_of_projects):
             for piece in tasks:
                 yield self._decode_refused_task(tasks, piece)
 
@@ -141,7 +151,8 @@ class RefusedTasks:
         task.tasks.remove(task.piece)
 
     def _decode_refused_task(self, tasks: KeptTasks, piece: Piece) -> RefusedTask:
-        message, why = None, ""
+        message = None
+        why = ""
         try:
             message = decode_message(piece.message)
             check_signature(piece.message, Keyring.read(self._app), location_of(self._app, piece.key, piece.id))

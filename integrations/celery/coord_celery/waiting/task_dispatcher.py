@@ -45,19 +45,27 @@ logger = logging.getLogger("coord.celery")
 #: How long a worker that is shut down waits for the dispatcher, in seconds: a little longer than for a broker's confirmation.
 STOP_S = CONFIRM_S + 2
 
-#: How long all waiting tasks stall for a worker of another project to take over, and how long a project then counts as absent.
-TAKEOVER_S, ABSENT_S = 2.0, 60.0
+#: How long the dispatcher waits for a worker of another project to take over, in seconds.  It sends no task in that time.
+TAKEOVER_S = 2.0
+
+#: How long a project counts as absent after none of its workers has taken over, in seconds.
+ABSENT_S = 60.0
 
 #: How often a standby dispatcher checks for tasks of its project that were set aside, in seconds.
 POLL_INTERVAL_S = 60.0
 
-#: Pause after an error of the cluster or the broker, and how long a working broker may reject one message, in seconds.
-PAUSE_S, REJECTED_S = 1.0, 120.0
+#: Pause after an error of the cluster or the broker, in seconds.
+PAUSE_S = 1.0
 
-#: A dispatcher gives way at once, but only once in `GIVE_WAY_S`: all others may fail, too.  If tasks wait for it in that time, it
-#: gives way when it has had the lock for `TERM_S_MIN`.  `GIVE_WAY_S` is longer than it takes to find a lost turn, and shorter than
-#: `REJECTED_S`.
-GIVE_WAY_S, TERM_S_MIN = 90.0, 5.0
+#: How long a working broker may reject a message before its task is refused, in seconds.
+REJECTED_S = 120.0
+
+#: A dispatcher that fails gives way at once, but only once in this many seconds, because all others may fail, too.  This is longer
+#: than it takes to find a lost turn, and shorter than `REJECTED_S`.
+GIVE_WAY_S = 90.0
+
+#: A dispatcher that cannot send a task does not wait for `GIVE_WAY_S`.  It gives way after this many seconds with the lock.
+TERM_S_MIN = 5.0
 
 #: How often a dispatcher that has given way tries to connect to the broker, in seconds.
 PROBE_S = 5.0
@@ -155,7 +163,10 @@ class TaskDispatcher:
                 lock.release()
 
     def _wait_until_recovered(self, lock: DistributedLock) -> None:
-        """Wait until this worker may be able to dispatch, or no other one does: one has to report that the broker is down."""
+        """Wait until this worker may be able to dispatch.
+
+        The wait also ends if no other worker has the lock, because one dispatcher has to report that the broker is down.
+        """
         while lock.locked() and not self._is_ready():
             self._rejected = None
             if self._stopping.wait(PROBE_S):
@@ -166,24 +177,28 @@ class TaskDispatcher:
             Keyring.read(self._app)
             with connections.opened(connections.for_writing(self._app)), connections.opened(connections.for_reading(self._app)):
                 return True
-        except Exception as error:  # noqa: BLE001 - each broker has its own
+        except Exception as error:  # noqa: BLE001 - each broker has its own errors
             logger.debug("this worker cannot send waiting tasks yet: %s", type(error).__name__)
             return False
 
     def _dispatch(self, client: Client, term: _Term) -> None:
         """Send the tasks that the cluster hands out, until the session or the worker ends, or another worker takes over."""
-        refused, turns = RefusedTasks(self._app, client), LostTurns(self._app, client)
+        refused = RefusedTasks(self._app, client)
+        turns = LostTurns(self._app, client)
         with ExitStack() as watches:
             for watch in (turns, DeployWatch(self._app.main, client), QueueWatch(self._app, client)):
                 watches.enter_context(watch.running(self._log, on_failure=partial(self._on_watch_failure, term)))
+
             has_sent_kept = self._send_kept_tasks(client, term)
-            if number := len(refused):
-                self._log.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", number)
+            if refused_count := len(refused):
+                self._log.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", refused_count)
+
             for piece in term.pieces:
                 with term.sending:
                     if term.is_over:
                         return
-                    has_sent_kept = has_sent_kept or self._send_kept_tasks(client, term)
+                    if not has_sent_kept:
+                        has_sent_kept = self._send_kept_tasks(client, term)
                     try:
                         self._dispatch_task(client, term, piece, turns)
                     except TaskRefused as error:
@@ -198,13 +213,17 @@ class TaskDispatcher:
             self._retry(partial(self._send, piece, message), term)
             turns.record_sent(piece.key, message)
             return
+
         if self._has_successor(owner, term.lock):
             raise _StoppedError
         KeptTasks.of_project(self._app, client, owner).add(piece)
         client.parking(parking_path(self._app)).unpark(piece.key, piece.id)
 
     def _retry(self, attempt: Callable[[], T], term: _Term | None) -> T:
-        """Repeat an attempt until it succeeds.  Raises `_StoppedError` to leave it to another worker; a standby always does."""
+        """Repeat an attempt until it succeeds.  Raises `_StoppedError` to leave the task to another worker.
+
+        `term`: None for a standby dispatcher, which tries only once.
+        """
         while not self._stopping.is_set():
             try:
                 return attempt()
@@ -214,10 +233,13 @@ class TaskDispatcher:
                 self._log.warning("task %s has waited and cannot be sent to the broker, trying again: %r", error, error.__cause__)
             if term is None:
                 break
-            if time.monotonic() >= min(self._gave_way_s + GIVE_WAY_S, term.started_s + TERM_S_MIN):
+
+            give_way_at_s = min(self._gave_way_s + GIVE_WAY_S, term.started_s + TERM_S_MIN)
+            if time.monotonic() >= give_way_at_s:
                 self._give_way(term)
             if term.is_over:
                 break
+
             self._stopping.wait(PAUSE_S)
             if not term.lock.is_held_locally():
                 break
@@ -246,12 +268,14 @@ class TaskDispatcher:
 
     def _has_successor(self, owner: Project, lock: DistributedLock) -> bool:
         """Return whether a worker of the other project can take over.  Wait for a while if there is none."""
-        started = time.monotonic()
-        while not any(owner.is_same(Project.of_owner(waiter.owner)) for waiter in lock.waiters(_WAITERS_MAX)):
-            if started < self._absent.get(owner, -ABSENT_S) + ABSENT_S:
+        started_s = time.monotonic()
+        while not _has_standby(owner, lock):
+            absent_since_s = self._absent.get(owner, -ABSENT_S)
+            if started_s < absent_since_s + ABSENT_S:
                 return False
-            if time.monotonic() >= started + TAKEOVER_S:
-                self._absent[owner], own = time.monotonic(), self._app.coord_link.settings.project
+            if time.monotonic() >= started_s + TAKEOVER_S:
+                self._absent[owner] = time.monotonic()
+                own = self._app.coord_link.settings.project
                 logger.warning("tasks of the project %s wait until it has a worker; this worker belongs to %s", owner, own)
                 return False
             if self._stopping.wait(PAUSE_S / 10):
@@ -284,6 +308,7 @@ class TaskDispatcher:
             self._reset_connection()
             self._rejected = None
             raise _SendError(piece.id) from error
+
         try:
             self._publish(message, expired=piece.expired)
         except Exception as error:
@@ -303,25 +328,44 @@ class TaskDispatcher:
         if is_outage(error, self._producer.connection):
             self._rejected = None
             return False
+
         piece = replace(piece, waited=0)  # the only field that differs each time that it is handed out
         if piece != self._rejected:
-            self._rejected, self._rejected_since_s = piece, time.monotonic()
+            self._rejected = piece
+            self._rejected_since_s = time.monotonic()
         now_s = time.monotonic()
-        is_too_long = now_s >= self._rejected_since_s + REJECTED_S
-        if not is_denied(error) or connections.driver_of(self._producer.connection) != "amqp":
-            return is_too_long
-        # If no worker has had the permission for one task, the next ones do not hold up all others again.
-        if is_too_long or now_s < self._denied_s + REJECTED_S:
+        has_timed_out = now_s >= self._rejected_since_s + REJECTED_S
+
+        is_denied_by_rabbitmq = is_denied(error) and connections.driver_of(self._producer.connection) == "amqp"
+        if not is_denied_by_rabbitmq:
+            return has_timed_out
+
+        # After no worker had the permission for one task, refuse the next denied tasks at once.  Each would block all others again.
+        was_denied_recently = now_s < self._denied_s + REJECTED_S
+        if has_timed_out or was_denied_recently:
             self._denied_s = now_s
             return True
         return False
 
     def _publish(self, message: TaskMessage, *, expired: bool) -> None:
-        """Publish before the messages of its priority, where the broker can.  An expired task has no room that would be idle."""
+        """Publish a task ahead of the other messages of its priority, if the broker supports that.
+
+        The locks and permits that the cluster has reserved for the task are idle until it starts.  An expired task has none, so it
+        does not go ahead.
+        """
         self._front.is_wanted = not expired
-        top = None if expired or self._producer.connection.transport.driver_type != "amqp" else top_priority(self._app)
-        priority = top and min(top, int(message.options.get("priority") or 0) + 1)
+        priority = None if expired else self._raised_priority(message)
         message.with_turn(expired=expired, priority=priority).publish(self._app, self._producer, mandatory=True)
+
+    def _raised_priority(self, message: TaskMessage) -> int | None:
+        """Return the next priority above the message's, up to the highest.  None unless the broker is RabbitMQ with priorities."""
+        if self._producer.connection.transport.driver_type != "amqp":
+            return None
+        highest = top_priority(self._app)
+        if not highest:
+            return highest
+        priority = int(message.options.get("priority") or 0)
+        return min(highest, priority + 1)
 
     def _reset_connection(self) -> None:
         """Replace a connection that may be broken."""
@@ -333,3 +377,8 @@ class TaskDispatcher:
         if connections.driver_of(producer.connection) == "redis":
             write_messages_with(producer.connection, self._front)
         return producer
+
+
+def _has_standby(project: Project, lock: DistributedLock) -> bool:
+    """Return whether a worker of the project waits for the dispatcher's lock."""
+    return any(project.is_same(Project.of_owner(waiter.owner)) for waiter in lock.waiters(_WAITERS_MAX))
