@@ -18,7 +18,7 @@ from coord_celery.reports.configuration import PACKAGES, SETTINGS, ChangedOption
 
 #: A message is a change if it is logged this many times, and twice as often as in any earlier burst.
 MESSAGES_MIN = 3
-#: A problem lists this many changes of its task.
+#: A problem lists up to this many changes of its task, from the last `REPORTED_S`.
 LISTED_MAX = 3
 
 
@@ -34,82 +34,139 @@ class Change:
     advice: str = ""
 
 
-def changes_of(found: Namespace) -> list[Change]:
+def changes_of(namespace: Namespace) -> list[Change]:
     """Return the changes of the last day, causes before their effects."""
-    changes = list(_of_configuration(found))
-    for history in found.histories.values():
-        changes += _of_logs(history, found)
-    changes += _of_starts(found)
-    return [each for each in changes if each.at > time.time() - RECENT_S]
+    changes = list(_configuration_changes(namespace))
+    for history in namespace.histories.values():
+        changes += _new_log_messages(history, namespace)
+    changes += _worker_starts(namespace)
+    return [change for change in changes if change.at > time.time() - RECENT_S]
 
 
-def with_changes(found: Namespace, problems: Sequence[Problem], changes: Sequence[Change]) -> Iterator[Problem]:
-    """Yield the problems with the changes of their tasks, and notices for other new log messages.  `problems`: the worst first."""
-    by_task = grouped((each for each in changes if each.at > time.time() - REPORTED_S), attrgetter("task"))
-    general = by_task.pop("", [])
+def with_changes(namespace: Namespace, problems: Sequence[Problem], changes: Sequence[Change]) -> Iterator[Problem]:
+    """Yield the problems with the changes of their tasks, and notices for other new log messages.
+
+    `problems`: the worst first.  Only the first problem of a task lists its changes.
+    """
+    recent = (change for change in changes if change.at > time.time() - REPORTED_S)
+    changes_by_task = grouped(recent, attrgetter("task"))
+    general_changes = changes_by_task.pop("", [])
+
     for problem in problems:
-        yield _with_listed(problem, by_task.pop(_task_of(problem, found), []))
-    for own in by_task.values():
-        if logged := next((each for each in own if each.advice), None):
-            own.remove(logged)
-            yield _with_listed(_notice_of(logged), own)
-    yield from (_notice_of(each) for each in general if each.advice)
+        task_changes = changes_by_task.pop(_task_of(problem, namespace), [])
+        yield _with_listed(problem, task_changes)
+
+    # The remaining tasks have no problem.
+    for task_changes in changes_by_task.values():
+        log_messages = [change for change in task_changes if change.advice]
+        if log_messages:
+            task_changes.remove(log_messages[0])
+            yield _with_listed(_notice_of(log_messages[0]), task_changes)
+
+    for change in general_changes:
+        if change.advice:
+            yield _notice_of(change)
 
 
 def _with_listed(problem: Problem, changes: Sequence[Change]) -> Problem:
-    return replace(problem, changes=tuple(f"Changed {ago(each.at)} ago: {each.text}" for each in changes[:LISTED_MAX]))
+    lines = tuple(f"Changed {ago(change.at)} ago: {change.text}" for change in changes[:LISTED_MAX])
+    return replace(problem, changes=lines)
 
 
-def _notice_of(logged: Change) -> Problem:
-    to_do = f"That started {ago(logged.at)} ago. {logged.advice}"
-    return Problem("notice", Kind.LOGGED, logged.text, to_do, logged.namespace, "kind" if logged.task else "workers", logged.task)
+def _notice_of(message: Change) -> Problem:
+    to_do = f"That started {ago(message.at)} ago. {message.advice}"
+    if message.task:
+        return Problem("notice", Kind.LOGGED, message.text, to_do, message.namespace, about="kind", subject=message.task)
+    return Problem("notice", Kind.LOGGED, message.text, to_do, message.namespace, about="workers")
 
 
-def _task_of(problem: Problem, found: Namespace) -> str:
-    if problem.about == "task" and (record := found.record_of(problem.subject)):
-        return record.name
-    if problem.about == "lock" and (resource := resource_at(problem.subject)):
-        return resource.task
-    return problem.subject if problem.about == "kind" else problem.task
+def _task_of(problem: Problem, namespace: Namespace) -> str:
+    """Return the name of the problem's task; "" if it has none."""
+    if problem.about == "kind":
+        return problem.subject
+    if problem.about == "task":
+        record = namespace.record_of(problem.subject)
+        if record is not None:
+            return record.name
+    if problem.about == "lock":
+        resource = resource_at(problem.subject)
+        if resource is not None:
+            return resource.task
+    return problem.task
 
 
-def _of_configuration(found: Namespace) -> Iterator[Change]:
-    """The workers of all queues report the same change."""
-    in_order = sorted(found.snapshot.changed_options, key=attrgetter("at"))
-    distinct = {(each.subject, each.name, each.old, each.new): each for each in in_order}.values()
-    newest_first = sorted(distinct, key=lambda each: (-each.at, each.subject == PACKAGES))
+def _configuration_changes(namespace: Namespace) -> Iterator[Change]:
+    """Yield the changes of settings, options and packages, the newest first.
+
+    A worker is compared with the last one that had the same queues.  Workers store only numbers, names and the server of a URL.  So
+    a change of code, of the app's own settings, of `task_queues`, or of a route that is a plain string is not noticed.
+    """
+    # The workers of each set of queues report the same change.  Only the latest report is kept.
+    oldest_first = sorted(namespace.snapshot.changed_options, key=attrgetter("at"))
+    distinct = {(option.subject, option.name, option.old, option.new): option for option in oldest_first}
+    newest_first = sorted(distinct.values(), key=lambda option: (-option.at, option.subject == PACKAGES))
+
     for (at, worker, subject), options in grouped(newest_first, attrgetter("at", "worker", "subject")).items():
         task = "" if subject in (SETTINGS, PACKAGES) else subject
-        whose = f"{task} now has" if task else "Workers now have"
-        yield Change(at, found.path, task, f"{whose} {first_names(list(map(_describe, options)), 6)}, as reported by {worker}")
+        opening = f"{task} now has" if task else "Workers now have"
+        values = first_names([_describe_option(option) for option in options], most=6)
+        yield Change(at, namespace.path, task=task, text=f"{opening} {values}, as reported by {worker}")
 
 
-def _of_starts(found: Namespace) -> Iterator[Change]:
+def _describe_option(option: ChangedOption) -> str:
+    if option.subject == PACKAGES:
+        separator = " "
+        unset = "not installed"
+    else:
+        separator = "="
+        unset = "the default"
+
+    old = quoted(option.old) if option.old else unset
+    if not option.new:
+        return f"no {quoted(option.name)} (was {old})"
+    return f"{quoted(option.name + separator + option.new)} (was {old})"
+
+
+def _worker_starts(namespace: Namespace) -> Iterator[Change]:
     """Report the latest workers that have joined a running app.  That is all that is known of a deploy which only changes code."""
-    starts = {each.info.name: each.since for each in found.snapshot.workers if each.info and each.since}
-    last = max(starts.values(), default=0)
-    if names := sorted(
-        name for name, since in starts.items() if since > max(last - LONG_S, found.snapshot.recorded_since + LATE_S)
-    ):
-        which = f"The worker {names[0]} has" if len(names) == 1 else f"The workers {first_names(names)} have"
-        yield Change(last, found.path, "", f"{which} started, or connected again")
+    starts = dict[str, float]()
+    for worker in namespace.snapshot.workers:
+        if worker.info and worker.since:
+            starts[worker.info.name] = worker.since
+    if not starts:
+        return
+
+    last_start = max(starts.values())
+    deploy_start = max(last_start - LONG_S, namespace.snapshot.recorded_since + LATE_S)
+    names = sorted(name for name, started_at in starts.items() if started_at > deploy_start)
+    if not names:
+        return
+
+    opening = f"The worker {names[0]} has" if len(names) == 1 else f"The workers {first_names(names)} have"
+    yield Change(last_start, namespace.path, task="", text=f"{opening} started, or connected again")
 
 
-def _describe(option: ChangedOption) -> str:
-    sign, unset = (" ", "not installed") if option.subject == PACKAGES else ("=", "the default")
-    new = quoted(option.name + sign + option.new) if option.new else f"no {quoted(option.name)}"
-    return f"{new} (was {quoted(option.old) if option.old else unset})"
+def _new_log_messages(history: History, namespace: Namespace) -> Iterator[Change]:
+    """Yield the messages that were logged `MESSAGES_MIN` times in a burst, and twice as often as in any earlier burst.
 
+    A pause of `logs.PAUSE_S` ends a burst.  Until an earlier burst is recorded, an app's usual warnings can seem new.
+    """
+    report_starts = [report.since for report in namespace.snapshot.reports.values()]
+    recorded_since = max(history.since, history.logs.since, *report_starts)
+    errors_first = sorted(history.logs.bursts.items(), key=lambda item: (not item[0].is_error, -item[1].last))
 
-def _of_logs(history: History, found: Namespace) -> Iterator[Change]:
-    since = max(history.since, history.logs.since, *(report.since for report in found.snapshot.reports.values()))
-    for source, burst in sorted(history.logs.bursts.items(), key=lambda each: (not each[0].is_error, -each[1].last)):
+    for source, burst in errors_first:
         if burst.number < max(MESSAGES_MIN, 2 * burst.usual):
             continue
-        pause_s = LATE_S + 3 * (burst.last - burst.first) / burst.number
-        if burst.first < since + pause_s:
+        # The longest silence to expect while the message goes on: three times its mean interval, and a margin.
+        silence_s = LATE_S + 3 * (burst.last - burst.first) / burst.number
+        if burst.first < recorded_since + silence_s:
             continue  # it may always have been logged
-        who, what = source.name or "A worker", "errors" if source.is_error else "warnings"
-        text = f"{who} has begun to log {what} like {quoted(burst.text)}"
-        advice = f"The logger {quoted(source.logger)} has had {burst.number:,} of them, the last on {burst.host}"
-        yield Change(burst.first, found.path, source.name, text, advice if burst.last > time.time() - pause_s else "")
+
+        origin = source.name or "A worker"
+        severity = "errors" if source.is_error else "warnings"
+        text = f"{origin} has begun to log {severity} like {quoted(burst.text)}"
+        advice = ""
+        if burst.last > time.time() - silence_s:
+            advice = f"The logger {quoted(source.logger)} has had {burst.number:,} of them, the last on {burst.host}"
+        yield Change(burst.first, namespace.path, task=source.name, text=text, advice=advice)

@@ -9,7 +9,10 @@ from coord_celery.monitoring.topic_index import TopicIndex
 from coord_celery.reports.outcomes import TEXT_MAX
 from coord_celery.worker.membership import Count
 
-_EVENTS_MAX, _SOURCES_MAX = 50_000, 1_000
+#: How many events a new index reads.
+_EVENTS_MAX = 50_000
+#: How many sources it keeps.  Those that have been silent for the longest time are dropped.
+_SOURCES_MAX = 1_000
 #: A burst of messages ends with a pause of this many seconds.
 PAUSE_S = 600.0
 
@@ -23,11 +26,12 @@ class _LoggedEvent(LogSource, frozen=True):
 class Burst(msgspec.Struct, gc=False):
     """The latest messages of one source."""
 
-    #: The time and the text of the first.
+    #: The time and the text of the first message.
     first: float
     text: str
     #: The largest `number` of its earlier bursts.
     usual: int = 0
+    #: How many messages it has, and the time of the last one.
     number: int = 0
     last: float = 0
     #: Where the last one was logged.
@@ -40,7 +44,7 @@ class Logs(TopicIndex):
 
     def _reset(self, number: int, start: int) -> None:
         super()._reset(number, start)
-        #: The source that has logged last is the last.
+        #: Ordered by their last messages, the oldest first.
         self.bursts = dict[LogSource, Burst]()
         #: Messages before this time may be missing.
         self.since = 0.0
@@ -50,16 +54,26 @@ class Logs(TopicIndex):
             event = msgspec.json.decode(payload, type=_LoggedEvent)
         except (msgspec.MsgspecError, UnicodeError, RecursionError):
             return
-        if offset and not self.bursts:
+
+        if offset and not self.bursts:  # the index does not start at the topic's first record
             self.since = published
-        source = LogSource(event.name[:TEXT_MAX], event.logger[:TEXT_MAX], event.place[:TEXT_MAX], event.is_error)
+
+        source = LogSource(
+            name=event.name[:TEXT_MAX], logger=event.logger[:TEXT_MAX], place=event.place[:TEXT_MAX], is_error=event.is_error
+        )
+        text = event.text[:TEXT_MAX]
         burst = self.bursts.pop(source, None)
-        if burst is None or burst.last < published - PAUSE_S:
-            burst = Burst(published, event.text[:TEXT_MAX], max(burst.usual, burst.number) if burst else 0)
-        burst.number, burst.last = burst.number + event.count, published
+        if burst is None:
+            burst = Burst(first=published, text=text)
+        elif burst.last < published - PAUSE_S:
+            burst = Burst(first=published, text=text, usual=max(burst.usual, burst.number))
+
+        burst.number += event.count
+        burst.last = published
         burst.host = event.hostname[:TEXT_MAX]
         self.bursts[source] = burst
 
     def _drop_oldest(self) -> None:
-        for source in list(islice(self.bursts, max(0, len(self.bursts) - _SOURCES_MAX))):
+        excess = max(0, len(self.bursts) - _SOURCES_MAX)
+        for source in list(islice(self.bursts, excess)):
             del self.bursts[source]

@@ -8,6 +8,8 @@ from typing import Literal
 
 from coord_core.text import show_duration
 
+#: error: tasks cannot start until somebody acts.  warning: work has failed, is late, was lost or has run twice.
+#: notice: a healthy app has this, too, but it may explain a wait.
 Level = Literal["error", "warning", "notice"]
 LEVELS = ("error", "warning", "notice")
 
@@ -15,11 +17,18 @@ LEVELS = ("error", "warning", "notice")
 LATE_S = 30.0
 #: A wait of this many seconds is a warning.
 LONG_S = 300.0
-#: What is over, and may need a repair, is reported for this many seconds.
+#: An incident that is over, and may need a repair, is reported for this many seconds.
 REPORTED_S = 3600.0
+#: A quoted text is cut off after this many characters.
+_QUOTED_MAX = 160
 
 START_A_WORKER = "If one runs, its log says why it cannot reach coord. If not, start one: `celery -A APP worker`"
 
+_MISSING_ROW = (
+    "it does not find its row",
+    "If the row is there later, the call was published before its transaction had committed",
+)
+#: The cause and the advice, by the name of an exception.
 _KNOWN_ERRORS = {
     "NotRegistered": ("a worker does not know this task", "It discards the message. Deploy the task there, or check its queue"),
     "ContentDisallowed": (
@@ -27,10 +36,8 @@ _KNOWN_ERRORS = {
         "It discards the message. Check `task_serializer` and `accept_content`",
     ),
     "WorkerLostError": ("its process was killed", "The usual reason is a lack of memory"),
-    **dict.fromkeys(
-        ("DoesNotExist", "NoResultFound"),
-        ("it does not find its row", "If the row is there later, the call was published before its transaction had committed"),
-    ),
+    "DoesNotExist": _MISSING_ROW,
+    "NoResultFound": _MISSING_ROW,
 }
 
 
@@ -80,8 +87,9 @@ class Repair:
     """An action of the console that may fix a problem."""
 
     action: Literal["resume", "free", "run"]
-    #: The path of the limit, lock or schedule; and the id of the task that has the key, or the name of the entry.
+    #: The path of the limit, lock or schedule.
     path: str
+    #: The id of the task that has the key, or the name of the entry.
     subject: str = ""
 
 
@@ -89,8 +97,9 @@ class Repair:
 class Problem:
     level: Level
     kind: Kind
-    #: One short line; and the details with the advice.  Neither has its last full stop.
+    #: One short line, without a full stop.
     statement: str
+    #: The details and the advice, without the last full stop.
     to_do: str
     namespace: str
     #: The kind of console page that has the details of the problem.  A task is identified by its id, a kind of task and a
@@ -105,11 +114,14 @@ class Problem:
 
 
 def plural(number: int, one: str, many: str) -> str:
-    return f"{number:,} {one if number == 1 else many}"
+    words = one if number == 1 else many
+    return f"{number:,} {words}"
 
 
 def first_names(names: Sequence[str], most: int = 3) -> str:
-    return ", ".join([*names[:most], "…"] if len(names) > most else names)
+    if len(names) > most:
+        names = [*names[:most], "…"]
+    return ", ".join(names)
 
 
 def ago(when: float) -> str:
@@ -118,9 +130,15 @@ def ago(when: float) -> str:
 
 def quoted(text: str) -> str:
     """Return a program's text, such as an exception, as code."""
-    return f"`{text[:160].rstrip('.').replace('`', chr(39))}{'…' if len(text) > 160 else ''}`"
+    excerpt = text[:_QUOTED_MAX].rstrip(".").replace("`", "'")
+    if len(text) > _QUOTED_MAX:
+        excerpt += "…"
+    return f"`{excerpt}`"
 
 
 def explain_error(detail: str) -> tuple[str, str]:
     """Return what a well-known error means, for the end of a statement, and the advice.  Both are "" for others."""
-    return next(((f": {cause}", advice) for name, (cause, advice) in _KNOWN_ERRORS.items() if detail.startswith(name)), ("", ""))
+    for name, (cause, advice) in _KNOWN_ERRORS.items():
+        if detail.startswith(name):
+            return f": {cause}", advice
+    return "", ""

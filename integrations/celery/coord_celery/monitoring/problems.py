@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from operator import attrgetter
 
 from coord_celery.monitoring import apps
@@ -17,7 +18,9 @@ from coord_core.text import command_line
 #: Maximum number of problems of each kind that are reported for a namespace.
 REPORTED_MAX = 5
 
+#: The order of problems with the same level.
 _ORDER = (Kind.UNKNOWN, *Kind)
+#: The checks that need only the namespace.
 _CHECKS = (
     calls.check_unsent_calls,
     calls.check_lost_calls,
@@ -38,74 +41,106 @@ _CHECKS = (
 
 def problems_of(namespaces: Sequence[Namespace], changes: Sequence[Change]) -> list[Problem]:
     """Return the problems, the worst first.  Of equally bad ones, causes come before their effects."""
-    found = list[Problem]()
+    all_problems = list[Problem]()
     for namespace in namespaces:
-        own = [problem for problems in _check(namespace) for problem in problems]
-        own = _worst(backlogs.with_causes(namespace, own))
-        found += with_changes(namespace, own, [each for each in changes if each.namespace == namespace.path])
-    return _worst(found)
+        problems = list(_run_checks(namespace))
+        problems = _worst(backlogs.with_causes(namespace, problems))
+        own_changes = [change for change in changes if change.namespace == namespace.path]
+        all_problems += with_changes(namespace, problems, own_changes)
+    return _worst(all_problems)
 
 
 def _worst(problems: Iterable[Problem]) -> list[Problem]:
-    kinds = grouped(sorted(problems, key=_rank), attrgetter("namespace", "kind")).values()
-    return sorted((problem for own in kinds for problem in own[:REPORTED_MAX]), key=_rank)
+    """Return up to `REPORTED_MAX` problems of each namespace and kind, the worst first."""
+    worst_first = sorted(problems, key=_rank)
+    kept = list[Problem]()
+    for same_kind in grouped(worst_first, attrgetter("namespace", "kind")).values():
+        kept += same_kind[:REPORTED_MAX]
+    return sorted(kept, key=_rank)
 
 
 def _rank(problem: Problem) -> tuple[int, int]:
     return LEVELS.index(problem.level), _ORDER.index(problem.kind)
 
 
-def _check(found: Namespace) -> Iterator[Iterable[Problem]]:
-    without_worker = list(_check_missing_workers(found))
-    yield without_worker
-    is_starving = any(state.is_starving for states in found.entries.values() for state in states)
-    for app in found.apps:
-        yield from (check(app, found.path) for check in (apps.check_broker, apps.check_coverage))
-        yield apps.check_queues(app, found.path, is_starving=is_starving)
-        yield () if without_worker else apps.check_presence(app, found.path)
-    for schedule in found.schedules:
-        yield check_schedule(schedule, found.entries[schedule.path], found.snapshot)
-    yield (long := list(workers.check_long_tasks(found)))
-    yield workers.check_held_tasks(found, {each.subject for each in long if each.kind is Kind.BLOCKED_WORKER})
-    yield from (check(found) for check in (*_CHECKS, _check_handlers, _check_coverage))
+def _run_checks(namespace: Namespace) -> Iterator[Problem]:
+    missing_workers = list(_check_missing_workers(namespace))
+    yield from missing_workers
+
+    is_starving = any(state.is_starving for state in chain.from_iterable(namespace.entries.values()))
+    for app in namespace.apps:
+        yield from apps.check_broker(app, namespace.path)
+        yield from apps.check_coverage(app, namespace.path)
+        yield from apps.check_queues(app, namespace.path, is_starving=is_starving)
+        if not missing_workers:
+            yield from apps.check_presence(app, namespace.path)
+
+    for schedule in namespace.schedules:
+        yield from check_schedule(schedule, namespace.entries[schedule.path], namespace.snapshot)
+
+    long_tasks = list(workers.check_long_tasks(namespace))
+    yield from long_tasks
+    blocking_kinds = {problem.subject for problem in long_tasks if problem.kind is Kind.BLOCKED_WORKER}
+    yield from workers.check_held_tasks(namespace, blocking_kinds)
+
+    for check in _CHECKS:
+        yield from check(namespace)
+    yield from _check_handlers(namespace)
+    yield from _check_coverage(namespace)
 
 
-def _check_missing_workers(found: Namespace) -> Iterator[Problem]:
-    snapshot = found.snapshot
+def _check_missing_workers(namespace: Namespace) -> Iterator[Problem]:
+    """Report an error if tasks wait, and no worker of their app is connected to coord."""
+    snapshot = namespace.snapshot
 
     def has_worker(path: str) -> bool:
-        """Whether a worker can run the task.  Only for a parked task is it known to which of the namespace's apps it belongs."""
+        # The app of a task is known only if the task is parked.  For other tasks, any worker of the namespace counts.
         return bool(snapshot.workers) and snapshot.has_dispatcher(path)
 
-    tasks = [task for task in found.tasks if task.state in PENDING and not has_worker(task.path)]
-    number = len(tasks) + sum(each for path, each in found.unnamed.items() if not has_worker(path))
-    if number:
-        names = sorted({task.name for task in tasks if task.name})
-        which = f" ({first_names(names)})" if names else ""
-        whose = "its" if number == 1 else "their"
-        statement = f"{plural(number, 'task waits', 'tasks wait')}{which}, and no worker of {whose} app is connected to coord"
-        yield Problem("error", Kind.NO_WORKER, statement, START_A_WORKER, found.path, "workers")
+    tasks = [task for task in namespace.tasks if task.state in PENDING and not has_worker(task.path)]
+    unnamed = sum(count for path, count in namespace.unnamed.items() if not has_worker(path))
+    total = len(tasks) + unnamed
+    if not total:
+        return
+
+    statement = plural(total, "task waits", "tasks wait")
+    names = sorted({task.name for task in tasks if task.name})
+    if names:
+        statement += f" ({first_names(names)})"
+    pronoun = "its" if total == 1 else "their"
+    statement += f", and no worker of {pronoun} app is connected to coord"
+    yield Problem("error", Kind.NO_WORKER, statement, START_A_WORKER, namespace.path, about="workers")
 
 
-def _check_coverage(found: Namespace) -> Iterator[Problem]:
-    if not found.apps and (found.tasks or found.snapshot.outcomes):
+def _check_coverage(namespace: Namespace) -> Iterator[Problem]:
+    """Report, as a notice, what could not be checked."""
+    has_tasks = bool(namespace.tasks or namespace.snapshot.outcomes)
+    if has_tasks and not namespace.apps:
+        statement = "The broker and the queues are not known"
         to_do = f"No worker has reported them. {START_A_WORKER}"
-        yield Problem("notice", Kind.UNKNOWN, "The broker and the queues are not known", to_do, found.path, "workers")
-    if found.snapshot.is_cut:
-        statement, to_do = "Some tasks were not checked", "The cluster has more locks or keys than are read"
-        yield Problem("notice", Kind.UNKNOWN, statement, to_do, found.path, "state")
+        yield Problem("notice", Kind.UNKNOWN, statement, to_do, namespace.path, about="workers")
+
+    if namespace.snapshot.is_cut:
+        statement = "Some tasks were not checked"
+        to_do = "The cluster has more locks or keys than are read"
+        yield Problem("notice", Kind.UNKNOWN, statement, to_do, namespace.path, about="state")
 
 
-def _check_handlers(found: Namespace) -> Iterator[Problem]:
-    for each in found.handlers:
-        group = each.group
-        if each.behind_since is None or (group.owner is not None and each.behind_since > time.time() - LATE_S):
+def _check_handlers(namespace: Namespace) -> Iterator[Problem]:
+    """Warn about event handlers that are `LATE_S` behind.  If no process runs them, one unhandled event is enough."""
+    for handlers in namespace.handlers:
+        if handlers.behind_since is None:
             continue
-        statement = (
-            f"The event handlers of {group.name} are {plural(group.lag, 'event', 'events')} and {ago(each.behind_since)} behind"
-        )
+
+        group = handlers.group
         if group.owner is None:
             to_do = f"No process runs them. Start one: `{command_line('celery -A APP coord events', group.name)}`"
+        elif handlers.behind_since <= time.time() - LATE_S:
+            host, _, _ = group.owner.host.partition(" ")
+            to_do = f"A handler is slow, or fails: see the log of process {group.owner.pid} on {host}"
         else:
-            to_do = f"A handler is slow, or fails: see the log of process {group.owner.pid} on {group.owner.host.partition(' ')[0]}"
-        yield Problem("warning", Kind.HANDLERS, statement, to_do, found.path, "topic", each.topic)
+            continue
+
+        events = plural(group.lag, "event", "events")
+        statement = f"The event handlers of {group.name} are {events} and {ago(handlers.behind_since)} behind"
+        yield Problem("warning", Kind.HANDLERS, statement, to_do, namespace.path, about="topic", subject=handlers.topic)

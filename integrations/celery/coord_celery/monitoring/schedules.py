@@ -26,10 +26,11 @@ from coord_core.text import show_duration
 
 #: An entry is overdue this many seconds after its due time.
 OVERDUE_S = 60.0
-#: How long `run_now` waits for the beat, and how often it looks, in seconds.
-RUN_TIMEOUT_S, _POLL_INTERVAL_S = 4.0, 0.2
+#: How long `run_now` waits for the beat, and how often it polls, in seconds.
+RUN_TIMEOUT_S = 4.0
+_POLL_INTERVAL_S = 0.2
 
-_SHARD_PATH = re.compile(r"(.+)/(?:entries|(progress)(?:/layer-(\d+))?)/\d\d?")
+_SHARD_PATH = re.compile(r"(?P<schedule>.+)/(?:entries|(?P<progress>progress)(?:/layer-(?P<layer>\d+))?)/\d\d?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,7 @@ class Entry:
     rule: str
     zone: str
     runs: int
+    #: The due time of its last run.
     last: float | None
     #: The next due time; None if the entry is disabled, has ended, or has a schedule that only its app can calculate.
     next: float | None
@@ -63,8 +65,10 @@ class Entry:
 
     def due_after(self, when: float) -> float | None:
         """Return the first due time after a moment; None if it cannot be calculated."""
-        found = next_due_ms(self.stored_rule, self.zone, round(when * 1000))
-        return None if found is None else found / 1000
+        due_ms = next_due_ms(self.stored_rule, self.zone, round(when * 1000))
+        if due_ms is None:
+            return None
+        return due_ms / 1000
 
     @property
     def is_overdue(self) -> bool:
@@ -89,20 +93,35 @@ class Schedule:
 async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
     """Return the schedules whose path starts with `prefix`."""
     rows = await listed(client, prefix, ("value", "election"))
-    values = await values_at(client, [path for path, row in rows.items() if row.kind == "value" and _SHARD_PATH.fullmatch(path)])
-    # Parse in a thread: thousands of entries take seconds, and meanwhile a console has to renew leases.
-    shards = {path: value.value for path, value in values.items()}
-    entries = await asyncio.to_thread(_entries_in, shards) if shards else {}
-    found = []
-    for path in sorted(entries.keys() | {path for path, row in rows.items() if row.kind == "election"}):
-        row = rows.get(path)
-        leader, standing_by = (None, 0) if row is None or row.holder is None else (row.holder.owner, row.waiters_total)
-        own = entries.get(path, [])
+    value_paths = [path for path, row in rows.items() if row.kind == "value"]
+    election_paths = {path for path, row in rows.items() if row.kind == "election"}
+    entries_by_path = await _read_entries(client, value_paths)
+
+    schedules = []
+    for path in sorted(entries_by_path.keys() | election_paths):
+        leader = None
+        standing_by = 0
+        election = rows.get(path)
+        if election is not None and election.holder is not None:
+            leader = election.holder.owner
+            standing_by = election.waiters_total
+
+        entries = entries_by_path.get(path, [])
         if requests_path(path) in rows:
             requests = requests_in(await client.value(requests_path(path)).get())
-            own = [_with_request(entry, requests.get(entry.name)) for entry in own]
-        found.append(Schedule(path, leader, standing_by, own, has_just_stopped=stopped_path(path) in rows))
-    return found
+            entries = [_with_request(entry, requests.get(entry.name)) for entry in entries]
+        schedules.append(Schedule(path, leader, standing_by, entries, has_just_stopped=stopped_path(path) in rows))
+    return schedules
+
+
+async def _read_entries(client: AsyncClient, value_paths: Sequence[str]) -> dict[str, list[Entry]]:
+    """Read the shards among these values, and return their entries by the path of the schedule."""
+    values = await values_at(client, [path for path in value_paths if _SHARD_PATH.fullmatch(path)])
+    if not values:
+        return {}
+    shards = {path: value.value for path, value in values.items()}
+    # Parse in a thread: thousands of entries take seconds, and meanwhile a console has to renew leases.
+    return await asyncio.to_thread(_entries_in, shards)
 
 
 def _with_request(entry: Entry, request: int | None) -> Entry:
@@ -120,9 +139,11 @@ async def run_now(client: AsyncClient, path: str, name: str, *, known_request: i
     request = await request_run(client, path, name, known_request=known_request)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(RUN_TIMEOUT_S):
-            while (entry := await find_entry(client, path, name)).request < request:  # noqa: ASYNC110 - the beat has no event for it
+            while True:  # the beat has no event to wait for
+                entry = await find_entry(client, path, name)
+                if entry.request >= request:
+                    return entry
                 await asyncio.sleep(_POLL_INTERVAL_S)
-            return entry
     raise errors.OutcomeUnknown(
         f"no beat has published {name} yet, but it may still run: check that the leading beat can reach the broker, "
         "and has release 0.5 or later"
@@ -131,33 +152,42 @@ async def run_now(client: AsyncClient, path: str, name: str, *, known_request: i
 
 async def find_entry(client: AsyncClient, path: str, name: str) -> Entry:
     """Return an entry that a beat publishes.  Raises `NotFound`."""
-    schedule = next((each for each in await read_schedules(client, path) if each.path == path), None)
-    entry = next((each for each in schedule.entries if each.name == name), None) if schedule else None
-    if schedule is None or entry is None or entry.inactive:
-        raise errors.NotFound(f"the entry {name!r} is {entry.inactive}" if entry else f"no beat has read an entry {name!r}")
-    if schedule.leader is None:
+    schedules = {schedule.path: schedule for schedule in await read_schedules(client, path)}
+    entries = schedules[path].entries if path in schedules else ()
+    entry = next((entry for entry in entries if entry.name == name), None)
+    if entry is None:
+        raise errors.NotFound(f"no beat has read an entry {name!r}")
+    if entry.inactive:
+        raise errors.NotFound(f"the entry {name!r} is {entry.inactive}")
+    if schedules[path].leader is None:
         raise errors.NotFound("no beat runs: start one with `celery -A APP beat -S coord`")
     return entry
 
 
 def _entries_in(shards: Mapping[str, bytes]) -> dict[str, list[Entry]]:
-    progress, disabled = dict[tuple[str, str], EntryProgress](), set[tuple[str, str]]()
-    matches = [found for path in shards if (found := _SHARD_PATH.fullmatch(path))]
-    for found in sorted(matches, key=lambda found: int(found[3] or 0)):
-        for name, row in _rows(shards[found[0]]).items():
-            place = found[1], name
-            if not found[2] and row.get("enabled") is False:
-                disabled.add(place)
-            elif found[2]:
+    # The keys of both are the path of the schedule and the name of the entry.
+    latest_progress = dict[tuple[str, str], EntryProgress]()
+    disabled = set[tuple[str, str]]()
+
+    matches = filter(None, map(_SHARD_PATH.fullmatch, shards))
+    for match in sorted(matches, key=lambda match: int(match["layer"] or 0)):
+        for name, row in _rows(shards[match.string]).items():
+            key = match["schedule"], name
+            if match["progress"]:
                 with contextlib.suppress(msgspec.ValidationError):
-                    if supersedes(own := EntryProgress.from_row(row), progress.get(place)):
-                        progress[place] = own
-    entries = dict[str, list[Entry]]()
-    for (path, name), own in progress.items():
-        entries.setdefault(path, []).append(_build_entry(name, own, is_enabled=(path, name) not in disabled))
-    for each in entries.values():
-        each.sort(key=lambda entry: (entry.name.casefold(), entry.name))
-    return entries
+                    progress = EntryProgress.from_row(row)
+                    if supersedes(progress, latest_progress.get(key)):
+                        latest_progress[key] = progress
+            elif row.get("enabled") is False:
+                disabled.add(key)
+
+    entries_by_path = dict[str, list[Entry]]()
+    for (path, name), progress in latest_progress.items():
+        entry = _build_entry(name, progress, is_enabled=(path, name) not in disabled)
+        entries_by_path.setdefault(path, []).append(entry)
+    for entries in entries_by_path.values():
+        entries.sort(key=lambda entry: (entry.name.casefold(), entry.name))
+    return entries_by_path
 
 
 def _rows(content: bytes) -> Mapping[str, Row]:
@@ -169,31 +199,63 @@ def _rows(content: bytes) -> Mapping[str, Row]:
 
 def _build_entry(name: str, progress: EntryProgress, *, is_enabled: bool) -> Entry:
     rule, _, since_ms = progress.rule.rpartition(" since ")
-    inactive = "removed" if progress.removed else "" if is_enabled else "disabled"
-    next_ms = None if inactive else min(progress.open_ms, default=0) or next_due_ms(rule, progress.detail, progress.until_ms)
-    last, following = (ms / 1000 if ms else None for ms in (progress.last_ms, next_ms))
-    enabled_at = int(since_ms) / 1000 if since_ms.isdecimal() and len(since_ms) < 15 else 0
-    more = rule, enabled_at, progress.unsent, 0 if progress.open_ms else progress.request, progress.skipped_ms / 1000 or None
+    enabled_at: float = 0
+    if since_ms.isdecimal() and len(since_ms) < 15:  # a longer number is no valid time
+        enabled_at = int(since_ms) / 1000
+
+    next_ms = None
+    if progress.removed:
+        inactive = "removed"
+    elif not is_enabled:
+        inactive = "disabled"
+    else:
+        inactive = ""
+        next_ms = min(progress.open_ms, default=0) or next_due_ms(rule, progress.detail, progress.until_ms)
+
+    is_publishing = bool(progress.open_ms)
+    published_request = 0 if is_publishing else progress.request
     entry = Entry(
-        name,
-        _format_rule(rule),
-        progress.detail,
-        progress.runs,
-        last,
-        following,
-        inactive,
-        *more,
-        is_publishing=bool(progress.open_ms),
+        name=name,
+        rule=_format_rule(rule),
+        zone=progress.detail,
+        runs=progress.runs,
+        last=_seconds_or_none(progress.last_ms),
+        next=_seconds_or_none(next_ms),
+        inactive=inactive,
+        stored_rule=rule,
+        enabled_at=enabled_at,
+        unsent=progress.unsent,
+        request=published_request,
+        skipped=_seconds_or_none(progress.skipped_ms),
+        is_publishing=is_publishing,
     )
-    old_rule, old_zone, *_ = (*progress.former, "", "")
-    former = f"{_format_rule(old_rule.rpartition(' since ')[0])} {old_zone}".strip()
-    return replace(entry, former=former, changed_at=progress.until_ms / 1000) if former not in ("", entry.text) else entry
+
+    former = _format_former_schedule(progress)
+    if former in ("", entry.text):
+        return entry
+    return replace(entry, former=former, changed_at=progress.until_ms / 1000)
+
+
+def _seconds_or_none(time_ms: int | None) -> float | None:
+    if not time_ms:
+        return None
+    return time_ms / 1000
+
+
+def _format_former_schedule(progress: EntryProgress) -> str:
+    if not progress.former:
+        return ""
+    rule, _, _ = progress.former[0].rpartition(" since ")
+    zone = progress.former[1] if len(progress.former) > 1 else ""
+    return f"{_format_rule(rule)} {zone}".strip()
 
 
 def _format_rule(rule: str) -> str:
     """Return `every 60` with its unit, and other rules as they are."""
-    kind, _, text = rule.partition(" ")
+    kind, _, seconds = rule.partition(" ")
+    if kind != "every":
+        return rule
     try:
-        return f"every {show_duration(float(text))}" if kind == "every" else rule
+        return f"every {show_duration(float(seconds))}"
     except (ValueError, OverflowError):
         return rule

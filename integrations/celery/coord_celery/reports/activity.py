@@ -4,7 +4,7 @@ Each change is a write.  So a state is reported only when it has lasted for a wh
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from celery import bootsteps
@@ -28,46 +28,83 @@ class Activity:
         self.task_consumer: Any = None
         #: Set for each message, and cleared by `sample`.
         self.has_received = False
-        self._state, self._since = DISCONNECTED, time.time()
+        self._state = DISCONNECTED
+        self._since = time.time()
         #: The time and the name of the last start of a task, and of the last one after which there was none for `FROZEN_S`.
         self._last_start = self._before_pause = 0.0, ""
         self._freeze: Freeze | None = None
 
     def started(self, name: str) -> None:
-        if (now := time.time()) > self._last_start[0] + FROZEN_S:
+        now = time.time()
+        last_started_at, _ = self._last_start
+        if now > last_started_at + FROZEN_S:
             self._before_pause = self._last_start
         self._last_start = now, name
 
     def woke(self, late_s: float) -> None:
-        """The reporter has slept for this many seconds too long."""
-        if late_s >= FROZEN_S:
-            now = time.time()
-            at, task = self._last_start if self._last_start[0] < now - FROZEN_S else self._before_pause
-            self._freeze = Freeze(round(now), round(late_s), text_of(task) if at > now - late_s - FROZEN_S else "")
+        """Record a freeze if the reporter has overslept by `FROZEN_S` or more."""
+        if late_s < FROZEN_S:
+            return
+
+        now = time.time()
+        started_at, name = self._last_start
+        if started_at >= now - FROZEN_S:  # this task has started after the freeze
+            started_at, name = self._before_pause
+
+        frozen_at = now - late_s
+        suspect = text_of(name) if started_at > frozen_at - FROZEN_S else ""
+        self._freeze = Freeze(until=round(now), seconds=round(late_s), task=suspect)
 
     def sample(self) -> dict[str, Any]:
         """Return the fields of `WorkerInfo` as they are now.  Call it every few seconds."""
-        now, consumer, running, slots = time.time(), self.task_consumer, running_here(), self._concurrency()
+        now = time.time()
+        consumer = self.task_consumer
+        running = running_here()
+        slots = self._concurrency()
         has_received, self.has_received = self.has_received, False
+
         if consumer is None:
             state = DISCONNECTED
+        elif len(running) >= slots > 0:
+            state = BUSY
+        elif running or has_received:
+            state = WORKING
         else:
-            state = BUSY if len(running) >= slots > 0 else WORKING if running or has_received else IDLE
+            state = IDLE
+
         if state != self._state:
-            self._state, self._since = state, now
-        is_reported = state == DISCONNECTED or (state != WORKING and self._since < now - LASTING_S)
-        started, name, task_id = min(running, default=(now, "", ""))
-        fills_pool = state == BUSY and max(running)[0] < now - LASTING_S
-        task = LongTask(text_of(name), text_of(task_id), round(started), fills_pool, count_prefetched() if fills_pool else 0)
+            self._state = state
+            self._since = now
+
         fields = {
             "concurrency": slots,
-            "activity": state if is_reported else WORKING,
-            "activity_since": round(self._since) if is_reported else 0,
-            "long_task": task if started < now - LASTING_S else None,
+            "activity": WORKING,
+            "activity_since": 0,
+            "long_task": _long_task(running, now, is_busy=state == BUSY),
             "freeze": self._freeze,
         }
-        # A queue that is deleted with its consumer, as that of a broadcast, belongs to this worker alone.
-        return fields if consumer is None else fields | {"queues": sorted(q.name for q in consumer.queues if not q.auto_delete)}
+        has_lasted = state != WORKING and self._since < now - LASTING_S
+        if has_lasted or state == DISCONNECTED:
+            fields["activity"] = state
+            fields["activity_since"] = round(self._since)
+        if consumer is not None:
+            # A queue that is deleted with its consumer, as that of a broadcast, belongs to this worker alone.
+            fields["queues"] = sorted(queue.name for queue in consumer.queues if not queue.auto_delete)
+        return fields
+
+
+def _long_task(running: Sequence[tuple[float, str, str]], now: float, *, is_busy: bool) -> LongTask | None:
+    """Return the oldest task, if it has run for `LASTING_S`.  `running`: the start, the name and the id of each task."""
+    if not running:
+        return None
+    started_at, name, task_id = min(running)
+    if started_at >= now - LASTING_S:
+        return None
+
+    last_started_at, _, _ = max(running)
+    fills_pool = is_busy and last_started_at < now - LASTING_S
+    prefetched = count_prefetched() if fills_pool else 0
+    return LongTask(text_of(name), text_of(task_id), since=round(started_at), fills_pool=fills_pool, prefetched=prefetched)
 
 
 class ActivityStep(bootsteps.StartStopStep):  # type: ignore[misc]

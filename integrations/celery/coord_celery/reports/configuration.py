@@ -72,27 +72,35 @@ class Configuration(ChangedOptions):
 
     def followed_by(self, options: Options, worker: str) -> "Configuration":
         """A subject that only one of the two has, such as a new task, is no change."""
-        now, changes = round(time.time()), list[ChangedOption]()
+        now = round(time.time())
+        changes = list[ChangedOption]()
         for subject in sorted(options.keys() & self.options.keys(), reverse=True):  # settings come last, so they are kept
             for name in sorted(self.options[subject] | options[subject]):
-                # A task without an option has that of the settings.
-                old, new = (
-                    each[subject].get(name, each.get(SETTINGS, {}).get(f"task_{name}", "")) for each in (self.options, options)
-                )
+                old = _effective_value(self.options, subject, name)
+                new = _effective_value(options, subject, name)
                 if old != new:
                     changes.append(ChangedOption(now, worker, subject, name, old, new))
         return Configuration([*self.changes, *changes][-CHANGES_MAX:], options)
+
+
+def _effective_value(options: Options, subject: str, name: str) -> str:
+    """Return an option.  A task that does not set it has the value from the settings."""
+    default = options.get(SETTINGS, {}).get(f"task_{name}", "")
+    return options[subject].get(name, default)
 
 
 class ConfigurationReport:
     """Stores the options of one worker."""
 
     def __init__(self, worker: Any, info: WorkerInfo) -> None:
-        self._worker, self._info = worker, info
+        self._worker = worker
+        self._info = info
         self._path = app_path(worker.app.main, LEAF + hashlib.sha256(ascii(info.queues).encode()).hexdigest()[:12])
         self._packages = dict[str, str]()
         self._stored: Options = {}
-        self._read_s, self._renew_s = 0.0, 0.0
+        #: When the options are next read, and when they are stored again although unchanged, by the monotonic clock.
+        self._read_s = 0.0
+        self._renew_s = 0.0
 
     def store_if_due(self, client: Callable[[], Client]) -> None:
         """Store the options if they have changed in this worker, or are about to expire."""
@@ -109,20 +117,22 @@ class ConfigurationReport:
             return
         try:
             if self._write(client(), options):
-                self._stored, self._renew_s = options, time.monotonic() + KEPT_S / 2
+                self._stored = options
+                self._renew_s = time.monotonic() + KEPT_S / 2
         except errors.CoordError as error:
             logger.debug("the worker's configuration is stored later: %s", error)
 
     def _write(self, client: Client, options: Options) -> bool:
         value = client.value(self._path)
-        stored = value.get()
+        version, content = value.get() or (0, b"")
         try:
-            found = msgspec.json.decode(stored.value if stored else b"", type=Configuration)
+            configuration = msgspec.json.decode(content, type=Configuration)
         except (msgspec.MsgspecError, UnicodeError):
-            found = Configuration(options=options)
+            configuration = Configuration(options=options)
+
         if options != self._stored:
-            found = found.followed_by(options, text_of(self._info.name))
-        return value.compare_and_set(stored.version if stored else 0, msgspec.json.encode(found), ttl=KEPT_S) is not None
+            configuration = configuration.followed_by(options, text_of(self._info.name))
+        return value.compare_and_set(version, msgspec.json.encode(configuration), ttl=KEPT_S) is not None
 
 
 def options_of(worker: Any, info: WorkerInfo) -> Options:
@@ -131,57 +141,88 @@ def options_of(worker: Any, info: WorkerInfo) -> Options:
     settings = settings_of(app) | {"worker_pool": info.pool, "worker_concurrency": info.concurrency}
     settings |= {f"worker_{name}": getattr(worker, name) for name in _WORKER_OPTIONS}
     settings |= {f"task_{name}": getattr(worker, name) for name in ("time_limit", "soft_time_limit")}
-    found = {SETTINGS: dict(_flattened("", {name: value for name, value in settings.items() if value is not None}))}
-    usual = {name: getattr(app.Task, name, None) for name in _TASK_OPTIONS}
-    usual |= {name: app.conf.get(setting) for name, setting in app.Task.from_config}
-    for name, task in sorted(app.tasks.items()):
-        own = {each: getattr(task, each) for each in _TASK_OPTIONS if getattr(task, each, None) != usual[each]}
-        found[text_of(name)] = dict(_flattened("", own)) | dict(_guard_options(getattr(task, "coord_options", None)))
-    return found
+    settings = {name: value for name, value in settings.items() if value is not None}
+    options = {SETTINGS: dict(_flattened("", settings))}
+
+    defaults = {name: getattr(app.Task, name, None) for name in _TASK_OPTIONS}
+    defaults |= {name: app.conf.get(setting) for name, setting in app.Task.from_config}
+    for task_name, task in sorted(app.tasks.items()):
+        overrides = {name: getattr(task, name) for name in _TASK_OPTIONS if getattr(task, name, None) != defaults[name]}
+        task_options = dict(_flattened("", overrides))
+        task_options.update(_guard_options(getattr(task, "coord_options", None)))
+        options[text_of(task_name)] = task_options
+    return options
 
 
 def _guard_options(options: Any, prefix: str = "") -> Iterator[tuple[str, str]]:
-    for field in dataclasses.fields(options) if options is not None else ():
+    """Yield coord's options of a task or of a `Limit` that differ from their defaults."""
+    if options is None:
+        return
+    for field in dataclasses.fields(options):
         if field.name == "limits":
-            yield from (each for limit in options.limits for each in _guard_options(limit, f"limits.{limit.name}."))
-        elif field.init and field.name != "name" and (value := getattr(options, field.name)) != field.default:
-            yield text_of(prefix + field.name), text_of(_shown(value, has_names=True))
+            for limit in options.limits:
+                yield from _guard_options(limit, prefix=f"limits.{limit.name}.")
+        elif field.init and field.name != "name":
+            value = getattr(options, field.name)
+            if value != field.default:
+                yield text_of(prefix + field.name), text_of(_shown(value, has_names=True))
 
 
 def _flattened(name: str, value: object, depth: int = 0) -> Iterator[tuple[str, str]]:
+    """Yield the dotted name and the text of each value in nested mappings, except for those that may be secret."""
     if _MAY_BE_SECRET.search(name) and not name.startswith("task_routes."):
         return
-    if isinstance(value, Mapping) and depth < _DEPTH_MAX:
-        for key in (key for key in value if isinstance(key, str)):
-            yield from _flattened(f"{name}.{key}" if name else key, value[key], depth + 1)
-    elif name in ("broker_url", "result_backend") and isinstance(value, str) and (url := _SERVER_URL.fullmatch(value)):
-        yield name, text_of(url[1] + url[2])
-    else:
-        yield text_of(name), text_of(_shown(value, has_names=bool(_HAS_NAMES.search(name))))
+    if not isinstance(value, Mapping) or depth >= _DEPTH_MAX:
+        yield text_of(name), text_of(_shown_option(name, value))
+        return
+
+    for key in value:
+        if isinstance(key, str):
+            dotted_name = f"{name}.{key}" if name else key
+            yield from _flattened(dotted_name, value[key], depth + 1)
+
+
+def _shown_option(name: str, value: object) -> str:
+    if name in ("broker_url", "result_backend") and isinstance(value, str):
+        url = _SERVER_URL.fullmatch(value)
+        if url is not None:
+            scheme, server = url.groups()
+            return scheme + server
+    return _shown(value, has_names=bool(_HAS_NAMES.search(name)))
 
 
 def _shown(value: object, *, has_names: bool) -> str:
     """Return a value without secrets, and without what differs between processes."""
     if isinstance(value, timedelta):
         return f"{value.total_seconds():.10g}"
-    if value is None or isinstance(value, int | float) or (has_names and isinstance(value, str)):
+    if value is None or isinstance(value, int | float):
+        return str(value)
+    if has_names and isinstance(value, str):
         return str(value)
     if isinstance(value, list | tuple | set | frozenset):
-        return f"[{', '.join(sorted({_shown(each, has_names=has_names) for each in value}))}]"
+        items = {_shown(item, has_names=has_names) for item in value}
+        return f"[{', '.join(sorted(items))}]"
     return str(getattr(value, "__name__", "…"))
 
 
 def _packages() -> dict[str, str]:
-    found = {"python": platform.python_version()}
-    for fields in (each.metadata for each in metadata.distributions()):
-        if fields and "Name" in fields and "Version" in fields:
-            found.setdefault(text_of(fields["Name"]).lower(), text_of(fields["Version"]))
-    return found
+    versions = {"python": platform.python_version()}
+    for distribution in metadata.distributions():
+        fields = distribution.metadata
+        if not fields:
+            continue
+        if "Name" in fields and "Version" in fields:
+            versions.setdefault(text_of(fields["Name"]).lower(), text_of(fields["Version"]))
+    return versions
 
 
 def _bounded(options: Options) -> Options:
-    kept, left = Options(), _BYTES_MAX
-    for subject, own in options.items():
-        if (size := len(msgspec.json.encode({subject: own}))) <= left:
-            kept[subject], left = own, left - size
+    """Return the subjects that fit into `_BYTES_MAX`."""
+    kept = Options()
+    bytes_left = _BYTES_MAX
+    for subject, values in options.items():
+        size = len(msgspec.json.encode({subject: values}))
+        if size <= bytes_left:
+            kept[subject] = values
+            bytes_left -= size
     return kept

@@ -112,29 +112,38 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
 
     @classmethod
     def of_kind(cls, run: Run) -> "Runs":
-        found = cls.of_entry(run, "")
-        found.counts, found.recent = {str(run.outcome): 1}, "s" if found.success else "f" if found.failure else ""
-        found.ends = found.recent or LETTERS.get(run.outcome, "")
-        found.failed_there = int(found.failure is not None)
-        found.failing_since = run.at if found.failure else 0
-        return found
+        runs = cls.of_entry(run, task="")
+        runs.counts = {str(run.outcome): 1}
+        if runs.success:
+            runs.recent = "s"
+        elif runs.failure:
+            runs.recent = "f"
+            runs.failed_there = 1
+            runs.failing_since = run.at
+        runs.ends = runs.recent or LETTERS.get(run.outcome, "")
+        return runs
 
     @classmethod
     def of_entry(cls, run: Run, task: str) -> "Runs":
         if run.outcome == Outcome.SUCCEEDED:
             return cls(success=run, longest=run.took, task=task)
-        return cls(failure=run, task=task) if run.outcome in FAILURES else cls(other=run, task=task)
+        if run.outcome in FAILURES:
+            return cls(failure=run, task=task)
+        return cls(other=run, task=task)
 
     def merged(self, new: "Runs") -> "Runs":
         """Return these runs, followed by `new`."""
         failure = _newer(self.failure, new.failure)
         failed_there = sum(runs.failed_there for runs in (self, new) if _is_same_worker(runs.failure, failure))
         recent, failing_since = self._recent_with(new)
+        longest = self.longest
+        if new.success:
+            longest = round(max(longest * _DECAY, new.longest), 3)
         return Runs(
             success=_newer(self.success, new.success),
             failure=failure,
             other=_newer(self.other, new.other),
-            longest=round(max(self.longest * _DECAY, new.longest), 3) if new.success else self.longest,
+            longest=longest,
             counts={name: self.counts.get(name, 0) + new.counts.get(name, 0) for name in self.counts | new.counts},
             recent=recent[-RECENT_MAX:],
             ends=(self.ends + new.ends)[-RECENT_MAX:],

@@ -50,7 +50,8 @@ def is_news(stored: Runs, own: Runs) -> bool:
     if stored.fails_often:
         return True  # without these successes, its share of failures would seem too high
     seems_to_fail = time_of(stored.success) < stored.failure.at
-    return seems_to_fail and own.success.at >= (stored.failing_since or stored.failure.at)
+    failing_since = stored.failing_since or stored.failure.at
+    return seems_to_fail and own.success.at >= failing_since
 
 
 def _replaces_stale(own: Run | None, stored: Run | None) -> bool:
@@ -65,7 +66,8 @@ class Pacer:
         self._position = SystemRandom().uniform(0, SHARDS)
         self._advanced_s = time.monotonic()
         #: The shards that are due, and those to poll at the next call.  A shard stays here after a conflict or an error.
-        self._due, self._to_poll = set[str](), set[str]()
+        self._due = set[str]()
+        self._to_poll = set[str]()
         self._next_urgent_s = self._next_poll_s = self._next_count_s = 0.0
         #: An additional pause between urgent writes, which grows while many workers write the same shards.
         self._backoff_s = 0.0
@@ -99,7 +101,8 @@ class Pacer:
         self._workers = sum(group.taken for group in groups)
 
     def _store_due(self, client: Client) -> None:
-        now_s, former = time.monotonic(), self._position
+        now_s = time.monotonic()
+        former = self._position
         rounds = (now_s - self._advanced_s) / round_s(self._workers)
         self._advanced_s = now_s
         self._position += SHARDS * min(1.0, rounds)

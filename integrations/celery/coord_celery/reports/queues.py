@@ -5,7 +5,6 @@ over a broker connection of its own.  It also measures queues that no worker con
 """
 
 import logging
-import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -104,7 +103,10 @@ class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def last_empty(self, queue: QueueReport) -> float:
         """Return when one of the queues was last known to be empty."""
-        return queue.empty_at if queue.messages or self.broker_error or not queue.is_measured else self.at
+        is_length_known = queue.is_measured and not self.broker_error
+        if is_length_known and not queue.messages:
+            return self.at
+        return queue.empty_at
 
     @classmethod
     def decode(cls, content: bytes) -> "AppReport | None":
@@ -128,14 +130,17 @@ class QueueMeter:
     def measure(self, former: AppReport | None, workers: Sequence[WorkerInfo]) -> AppReport:
         """Return the report that follows `former`.  `workers`: those of the app."""
         now = round(time.time(), 1)
-        known = {queue.name: replace(queue, empty_at=former.last_empty(queue)) for queue in former.queues} if former else {}
-        consumed = {queue for worker in workers if not worker.is_stopping for queue in worker.queues} - {MORE_QUEUES}
-        since = former.since if former and all(worker.activity for worker in workers) else now
-        report = AppReport(
-            since, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX], server=former.server if former else ServerReport()
-        )
+        report = AppReport(since=now, at=now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
+        known = {}
+        if former is not None:
+            known = {queue.name: replace(queue, empty_at=former.last_empty(queue)) for queue in former.queues}
+            report = replace(report, server=former.server)
+            if all(worker.activity for worker in workers):
+                report = replace(report, since=former.since)
+
+        consumed = _consumed_queues(workers)
         names = list(dict.fromkeys([*sorted(consumed), *known, *self._declared()]))
-        is_new = self._lengths is None
+        was_connected = self._lengths is not None
         lengths: dict[str, Length | None] = dict.fromkeys(names[:QUEUES_MAX])
         try:
             broker = self._connect()
@@ -144,19 +149,21 @@ class QueueMeter:
                     lengths[name] = broker.measure(name)
         except Exception as error:  # noqa: BLE001 - each transport has its own
             self.close()
-            if not is_new:  # only this connection may be broken
+            if was_connected:  # only this connection may be broken
                 return self.measure(former, workers)
             logger.debug("the lengths of the queues are not known: %r", error)
             # Only the type: the text may have the broker's password.
-            kind = type(error.__cause__ or error).__name__
-            return replace(report, broker_error=kind, queues=tuple(known.values()))
-        queues = (
-            _following(known.get(name, QueueReport(name)), lengths[name], now, has_worker=name in consumed)
-            for name in sorted(lengths)
-        )
-        kept = (each for each in queues if each.messages or each.left_at == 0 or (each.left_at or -math.inf) > now - QUEUE_KEPT_S)
+            error_type = type(error.__cause__ or error).__name__
+            return replace(report, broker_error=error_type, queues=tuple(known.values()))
+
+        queues = []
+        for name in sorted(lengths):
+            queue = _following(known.get(name, QueueReport(name)), lengths[name], now, has_worker=name in consumed)
+            if _is_in_use(queue, now):
+                queues.append(queue)
+
         server = _ask_server(broker.connection, report.server, now)
-        return replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX, server=server)
+        return replace(report, queues=tuple(queues), is_cut=len(names) > QUEUES_MAX, server=server)
 
     def close(self) -> None:
         lengths, self._lengths = self._lengths, None
@@ -177,36 +184,66 @@ class QueueMeter:
         return self._lengths
 
 
+def _consumed_queues(workers: Sequence[WorkerInfo]) -> set[str]:
+    names = set[str]()
+    for worker in workers:
+        if not worker.is_stopping:
+            names.update(worker.queues)
+    return names - {MORE_QUEUES}
+
+
+def _is_in_use(queue: QueueReport, now: float) -> bool:
+    """Return whether a queue has messages, or has had a worker within `QUEUE_KEPT_S`."""
+    has_worker = queue.left_at == 0
+    if queue.messages or has_worker:
+        return True
+    return queue.left_at is not None and queue.left_at > now - QUEUE_KEPT_S
+
+
 def _ask_server(connection: Any, former: ServerReport, now: float) -> ServerReport:
     if connections.driver_of(connection) != "redis":
         return former
     try:
         info = connection.default_channel.client.info()
-        run_id, evicted = text_of(info["run_id"]), int(info["evicted_keys"])
+        run_id = text_of(info["run_id"])
+        evicted_keys = int(info["evicted_keys"])
     except Exception:  # noqa: BLE001 - a proxy or an ACL may refuse the command
         return former
-    restarted_at = now if former.run_id not in ("", run_id) else former.restarted_at
-    evicted_at = now if former.run_id == run_id and evicted > former.evicted_keys else former.evicted_at
-    return replace(former, run_id=run_id, evicted_keys=evicted, restarted_at=restarted_at, evicted_at=evicted_at)
+
+    report = replace(former, run_id=run_id, evicted_keys=evicted_keys)
+    if former.run_id not in ("", run_id):
+        return replace(report, restarted_at=now)
+    if former.run_id == run_id and evicted_keys > former.evicted_keys:
+        return replace(report, evicted_at=now)
+    return report
 
 
 def _following(former: QueueReport, length: Length | None, now: float, *, has_worker: bool) -> QueueReport:
+    """Return the report of a queue that follows `former`.  `length`: None if it is not known."""
     messages, consumers = length or (0, 0)
     left_at = former.left_at
     if has_worker or consumers:
         left_at = 0
     elif left_at == 0:
         left_at = now
+
     report = QueueReport(former.name, messages, consumers, left_at=left_at, is_measured=length is not None)
     if not messages:
         return report
-    filled_at, moved_at, samples = former.filled_at or now, former.moved_at or now, former.samples
+
+    filled_at = former.filled_at or now
+    moved_at = former.moved_at or now
     if messages < former.messages:
         moved_at = now
     is_behind = now - moved_at >= BEHIND_S
-    if len(samples) < _SAMPLES_MAX and now >= filled_at + len(samples) * _SAMPLE_S:
+
+    samples = former.samples
+    next_sample_at = filled_at + len(samples) * _SAMPLE_S
+    if len(samples) < _SAMPLES_MAX and now >= next_sample_at:
         samples += (messages,)
-        is_behind |= _keeps_rising(samples)
+        if _keeps_rising(samples):
+            is_behind = True
+
     behind_from = former.behind_from
     if messages <= _CAUGHT_UP_SHARE * behind_from:
         behind_from = 0
@@ -218,41 +255,90 @@ def _following(former: QueueReport, length: Length | None, now: float, *, has_wo
 
 
 def _keeps_rising(samples: Sequence[int]) -> bool:
-    rises = [later > earlier for earlier, later in pairwise(samples)]
-    return sum(rises[-_RISES:]) == _RISES
+    last_steps = list(pairwise(samples))[-_RISES:]
+    if len(last_steps) < _RISES:
+        return False
+    return all(later > earlier for earlier, later in last_steps)
 
 
 def declared_queues(app: Celery) -> Iterator[str]:
     """Yield the queues in the app's settings and tasks.  Those that only a call or a routing function names are not known."""
-    routes = app.conf.task_routes or ()
-    tables = [dict([each]) if isinstance(each, tuple) and len(each) == 2 else each for each in _flattened(routes)]
-    options = [route for table in tables if isinstance(table, Mapping) for route in table.values()]
-    options += [each.get("options") if isinstance(each, Mapping) else each.options for each in app.conf.beat_schedule.values()]
-    queues = [each.get("queue") if isinstance(each, Mapping) else each for each in options]
-    queues += [*list(app.amqp.queues.values()), *(getattr(task, "queue", None) for task in list(app.tasks.values()))]
+    routes = list(_static_routes(app.conf.task_routes or ()))
+    for entry in app.conf.beat_schedule.values():
+        options = entry.get("options") if isinstance(entry, Mapping) else entry.options
+        routes.append(options)
+
+    # A route is either a mapping of options, or only the queue.
+    queues = [route.get("queue") if isinstance(route, Mapping) else route for route in routes]
+    queues += list(app.amqp.queues.values())
+    queues += [getattr(task, "queue", None) for task in list(app.tasks.values())]
+
     for queue in queues:
         name = getattr(queue, "name", queue)
-        if name and isinstance(name, str) and not getattr(queue, "auto_delete", False):
+        if not name or not isinstance(name, str):
+            continue
+        if not getattr(queue, "auto_delete", False):
             yield name
 
 
-def _flattened(routes: Any) -> Iterator[Any]:
-    """Yield the routers of `task_routes`.  A list among them has pairs of a pattern and a route."""
-    for router in routes if isinstance(routes, list | tuple) else [routes]:
-        yield from map(tuple, router) if isinstance(router, list | tuple) else [router]
+def _static_routes(routers: Any) -> Iterator[Any]:
+    """Yield the routes of `task_routes`.  A router is a mapping, a list of pairs of a pattern and a route, or a function."""
+    if not isinstance(routers, list | tuple):
+        routers = [routers]
+    for router in routers:
+        if isinstance(router, list | tuple):
+            yield from (pair[1] for pair in map(tuple, router) if len(pair) == 2)
+        elif isinstance(router, Mapping):
+            yield from router.values()
 
 
 def _limits_of(app: Celery) -> Iterator[LimitReport]:
-    guarded = {text_of(name): task.coord_options for name, task in sorted(app.tasks.items()) if hasattr(task, "coord_options")}
+    """Yield the app's shared limits, and then those that tasks have in their own options."""
+    options_by_task = {}
+    for name, task in sorted(app.tasks.items()):
+        if hasattr(task, "coord_options"):
+            options_by_task[text_of(name)] = task.coord_options
+
+    yield from _shared_limits(app, options_by_task)
+    yield from _task_limits(options_by_task)
+
+
+def _shared_limits(app: Celery, options_by_task: Mapping[str, Any]) -> Iterator[LimitReport]:
     for path, limit in sorted(limits_of(app).items()):
-        numbers = int(limit.limit or 0), str(limit.rate_limit or "")
-        tasks = tuple(name for name, options in guarded.items() if any(each._root == path for each in options.limits))
-        yield LimitReport(path[1:], path, True, *numbers, limit.key is not None, limit._fill_s, tasks[:_TASKS_MAX])
-    for name, options in guarded.items():
-        size, rate = getattr(options, "limit", None), getattr(options, "rate_limit", None)
-        if size is not None or rate:
-            path, has_keys = task_prefixes(name)[1].removesuffix("/"), options.key is not None or options._key_names != ()
-            yield LimitReport(name, path, False, size if isinstance(size, int) else 0, rate_text(rate), has_keys, tasks=(name,))
+        tasks = []
+        for name, options in options_by_task.items():
+            if any(task_limit._root == path for task_limit in options.limits):
+                tasks.append(name)
+
+        yield LimitReport(
+            name=path[1:],
+            path=path,
+            is_shared=True,
+            limit=int(limit.limit or 0),
+            rate=str(limit.rate_limit or ""),
+            has_keys=limit.key is not None,
+            fill_s=limit._fill_s,
+            tasks=tuple(tasks[:_TASKS_MAX]),
+        )
+
+
+def _task_limits(options_by_task: Mapping[str, Any]) -> Iterator[LimitReport]:
+    for name, options in options_by_task.items():
+        size = getattr(options, "limit", None)
+        rate = getattr(options, "rate_limit", None)
+        if size is None and not rate:
+            continue
+
+        _, permits_prefix = task_prefixes(name)
+        fixed_size = size if isinstance(size, int) else 0
+        yield LimitReport(
+            name=name,
+            path=permits_prefix.removesuffix("/"),
+            limit=fixed_size,
+            rate=rate_text(rate),
+            has_keys=options.key is not None or options._key_names != (),
+            tasks=(name,),
+        )
 
 
 def _measure(meter: QueueMeter, app: Celery, client: Client) -> tuple[AppReport | None, AppReport]:
@@ -260,15 +346,30 @@ def _measure(meter: QueueMeter, app: Celery, client: Client) -> tuple[AppReport 
     members = client.group(app_path(app.main, "workers")).members()
     stored = client.value(report_path(app.main)).get()
     former = None if stored is None else AppReport.decode(stored.value)
-    return former, meter.measure(former, list(filter(None, (WorkerInfo.decode(member.metadata) for member in members))))
+    decoded = (WorkerInfo.decode(member.metadata) for member in members)
+    workers = [worker for worker in decoded if worker is not None]
+    return former, meter.measure(former, workers)
 
 
 def measure_once(app: Celery, client: Client) -> AppReport:
     """Return a new report without storing it.  If only this machine cannot reach the broker, return that of the workers."""
     with closing(QueueMeter(app)) as meter:
         former, report = _measure(meter, app, client)
-    is_former_better = report.broker_error and former and not former.broker_error and former.at > report.at - 2 * REFRESH_S
-    return former if former and is_former_better else report
+    if former is None or not report.broker_error:
+        return report
+
+    is_former_recent = former.at > report.at - 2 * REFRESH_S
+    if is_former_recent and not former.broker_error:
+        return former
+    return report
+
+
+def _is_up_to_date(stored: AppReport | None, report: AppReport) -> bool:
+    """Return whether the stored report is recent, and differs from the new one only in its time."""
+    if stored is None:
+        return False
+    is_recent = 0 <= report.at - stored.at < REFRESH_S
+    return is_recent and replace(report, at=stored.at) == stored
 
 
 class BrokerUnavailable(Exception):
@@ -280,14 +381,16 @@ class QueueWatch(Watch):
 
     def __init__(self, app: Celery, client: Client) -> None:
         super().__init__(thread_name="coord-queues", job="measure the queues", interval_s=MEASURE_S)
-        self._app, self._client, self._meter = app, client, QueueMeter(app)
+        self._app = app
+        self._client = client
+        self._meter = QueueMeter(app)
 
     def check(self) -> None:
         """Measure the queues, and store the report if it has changed.  Raises `BrokerUnavailable` and the errors of the cluster."""
         former, report = _measure(self._meter, self._app, self._client)
         if self._stopping.is_set():  # the next dispatcher may have stored a newer one
             return
-        if former is None or not 0 <= report.at - former.at < REFRESH_S or replace(report, at=former.at) != former:
+        if not _is_up_to_date(former, report):
             self._client.value(report_path(self._app.main)).set(msgspec.json.encode(report), APP_KEPT_S)
         if report.broker_error:
             raise BrokerUnavailable(report.broker_error)

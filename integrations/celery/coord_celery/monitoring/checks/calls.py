@@ -1,4 +1,9 @@
-"""Calls that do not reach a worker: they cannot be published, or are lost on their way."""
+"""Calls that do not reach a worker: they cannot be published, or are lost on their way.
+
+Both checks need events, and see only the calls that publishers record (`events/calls.py`).  A publisher records a limited
+number of calls a second for each task and queue, and none if the app's class overrides `send_task`.  A pool process leaves out the
+calls of its last second.  A call that Celery refuses for its arguments is not recorded.
+"""
 
 import time
 from collections import Counter
@@ -8,11 +13,12 @@ from operator import attrgetter
 
 from coord_celery.monitoring.apps import App, Queue
 from coord_celery.monitoring.arrivals import Sent
+from coord_celery.monitoring.history import History
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Problem, ago, first_names, quoted
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.project import Project
-from coord_celery.reports.outcomes import Runs, kind_key
+from coord_celery.reports.outcomes import kind_key
 from coord_celery.reports.queues import MEASURE_S, ServerReport
 from coord_celery.worker.membership import IDLE, MORE_QUEUES
 from coord_core.text import command_line
@@ -20,102 +26,204 @@ from coord_core.text import command_line
 #: Maximum number of queues whose unreceived calls are checked, the newest first.
 CHECKED_QUEUES_MAX = 20
 
-_NO_RUNS = Runs()
 
+def check_unsent_calls(namespace: Namespace) -> Iterator[Problem]:
+    """Warn for `LONG_S` after `delay()` has raised an exception because it could not publish a call."""
+    since = time.time() - LONG_S
+    unsent = list[Sent]()
+    for history in namespace.histories.values():
+        unsent += [batch for batch in history.arrivals.last_unsent.values() if batch.at > since]
 
-def check_unsent_calls(found: Namespace) -> Iterator[Problem]:
-    failed = (sent for history in found.histories.values() for sent in history.arrivals.last_unsent.values())
-    for error, kinds in grouped((sent for sent in failed if sent.at > time.time() - LONG_S), attrgetter("error")).items():
-        last, names = max(kinds, key=attrgetter("at")), first_names(sorted(sent.name for sent in kinds))
+    for error, batches in grouped(unsent, attrgetter("error")).items():
+        last = max(batches, key=attrgetter("at"))
+        names = first_names(sorted(batch.name for batch in batches))
         statement = f"Calls of {names} could not be published: {last.origin} got {quoted(error)}, last {ago(last.at)} ago"
         if error == "EncodeError":
             to_do = "The serializer cannot encode an argument. Pass ids instead of objects"
         else:
             to_do = f"Its log has the traceback. If a connection fails, check its result backend and broker, {last.project}"
-        yield Problem("warning", Kind.UNSENT_CALLS, statement, to_do, found.path, "kind", last.name)
+        yield Problem("warning", Kind.UNSENT_CALLS, statement, to_do, namespace.path, about="kind", subject=last.name)
 
 
-def check_lost_calls(found: Namespace) -> Iterator[Problem]:
-    """Report calls that no worker has received, unless they may still be in their queue."""
-    snapshot, now = found.snapshot, time.time()
-    kinds = snapshot.runs_by_kind
-    for topic, history in found.histories.items() if snapshot.workers else ():
-        unreceived = (sent for id, sent in history.arrivals.unreceived.items() if id not in snapshot.reserved)
-        late = Counter(sent for sent in unreceived if now - REPORTED_S < sent.at < now - LATE_S)
-        own = (sent for sent in reversed(late) if sent.queue and (sent.is_declared or sent.name in kinds))
-        for batches in islice(grouped(own, attrgetter("queue", "project")).values(), CHECKED_QUEUES_MAX):
-            yield from _check_route(found, topic, batches, late)
+def check_lost_calls(namespace: Namespace) -> Iterator[Problem]:
+    """Warn about calls that no worker has received after `LATE_S`, until they are `REPORTED_S` old.
+
+    It is an error if they went to a database of the broker that no worker uses.
+
+    A lost call stays hidden until its queue has been empty.  It is never noticed if it has an ETA, if it expires, or if an
+    exchange picks its queue.  The warning ends early if all workers of the queue are replaced.
+
+    A call wrongly seems lost if it goes to another broker with `connection=`, or to a worker that lacks the plugin or uses
+    another namespace.
+    """
+    if not namespace.snapshot.workers:
+        return
+
+    known_tasks = namespace.snapshot.runs_by_kind
+    for topic, history in namespace.histories.items():
+        call_counts = _count_late_calls(history, namespace)
+        own_batches = []
+        for batch in reversed(call_counts):
+            is_own_task = batch.is_declared or batch.name in known_tasks
+            if batch.queue and is_own_task:
+                own_batches.append(batch)
+
+        routes = grouped(own_batches, attrgetter("queue", "project"))
+        for batches in islice(routes.values(), CHECKED_QUEUES_MAX):
+            yield from _check_route(namespace, topic, batches, call_counts)
 
 
-def _check_route(found: Namespace, topic: str, batches: Sequence[Sent], numbers: Counter[Sent]) -> Iterator[Problem]:
-    """`batches`: unreceived calls that were sent to one queue of one broker."""
-    name, project = batches[0].queue, Project.parse(batches[0].project)
-    # A broker can have several names, so only another database rules an app out.
-    apps = sorted((app for app in found.apps if app.workers), key=lambda app: project.differs_from(_project_of(app)))
-    apps = [app for app in apps if not Project(database=project.database).differs_from(_project_of(app))]
-    app, queue = next(((app, each) for app in apps for each in app.queues if each.name == name), (None, None))
-    lost = batches if app is None or queue is None else list(_lost_of(batches, app, queue, found, topic))
+def _count_late_calls(history: History, namespace: Namespace) -> Counter[Sent]:
+    """Return how many calls of each batch no worker has received in time, the oldest batch first."""
+    now = time.time()
+    call_counts = Counter[Sent]()
+    for task_id, batch in history.arrivals.unreceived.items():
+        if task_id in namespace.snapshot.reserved:
+            continue  # `check_blocked_keys` reports it
+        if now - REPORTED_S < batch.at < now - LATE_S:
+            call_counts[batch] += 1
+    return call_counts
+
+
+def _check_route(namespace: Namespace, topic: str, batches: Sequence[Sent], call_counts: Counter[Sent]) -> Iterator[Problem]:
+    """Check the unreceived calls that were sent to one queue of one broker."""
+    queue_name = batches[0].queue
+    project = Project.parse(batches[0].project)
+    apps = _possible_receivers(project, namespace)
+    app, queue = _find_queue(queue_name, apps)
+
+    lost = batches
+    if app is not None and queue is not None:
+        lost = list(_lost_batches(batches, app, queue, namespace, topic))
     if not lost:
         return
-    names, last = first_names(sorted({each.name for each in lost})), max(lost, key=attrgetter("at"))
-    source = f"At least {sum(numbers[each] for each in lost):,} of them, the last {ago(last.at)} ago from {last.origin}"
+
+    names = first_names(sorted({batch.name for batch in lost}))
+    last = max(lost, key=attrgetter("at"))
+    count = sum(call_counts[batch] for batch in lost)
+    source = f"At least {count:,} of them, the last {ago(last.at)} ago from {last.origin}"
+
     if not apps:
-        statement = (
-            f"Calls of {names} were published to {project}, but the workers use {Project.of_owner(found.snapshot.workers[0].owner)}"
-        )
+        workers_project = Project.of_owner(namespace.snapshot.workers[0].owner)
+        statement = f"Calls of {names} were published to {project}, but the workers use {workers_project}"
         to_do = f"{source}. Give it the `broker_url` of the workers, and repeat the calls"
-        yield Problem("error", Kind.BROKER, statement, to_do, found.path, "workers")
+        yield Problem("error", Kind.BROKER, statement, to_do, namespace.path, about="workers")
     elif app is not None:
-        cause, advice = _explain_loss(lost, app, found)
-        statement = f"Calls of {names} were sent to the queue {name}, and never reached a worker: {cause}"
-        yield Problem("warning", Kind.LOST_CALLS, statement, f"{source}. {advice}", found.path, "kind", last.name)
-    elif _are_all_queues_known(found):
-        statement = f"Calls of {names} were sent to the queue {name}, which no worker with the plugin consumes"
-        to_do = f"{source}. Check the queue's name, or start a worker: `{command_line('celery -A APP worker -Q', name)}`"
-        yield Problem("warning", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, found.path, "workers", name)
+        cause, advice = _explain_loss(lost, app, namespace)
+        statement = f"Calls of {names} were sent to the queue {queue_name}, and never reached a worker: {cause}"
+        to_do = f"{source}. {advice}"
+        yield Problem("warning", Kind.LOST_CALLS, statement, to_do, namespace.path, about="kind", subject=last.name)
+    elif _are_all_queues_known(namespace):
+        statement = f"Calls of {names} were sent to the queue {queue_name}, which no worker with the plugin consumes"
+        to_do = f"{source}. Check the queue's name, or start a worker: `{command_line('celery -A APP worker -Q', queue_name)}`"
+        yield Problem("warning", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace.path, about="workers", subject=queue_name)
 
 
-def _lost_of(batches: Sequence[Sent], app: App, queue: Queue, found: Namespace, topic: str) -> Iterator[Sent]:
-    """Yield the calls after which the queue has been empty, if the worker that got them would have recorded that."""
-    history, ids = found.histories[topic], {worker.id for worker in queue.workers}
-    # A solo worker reports no message while it runs a task.
-    is_silent = any(
-        found.path + each.events_topic != topic or (each.pool == "solo" and each.activity != IDLE) for each in queue.workers
-    )
-    if app.report is None or queue.report is None or is_silent:
+def _possible_receivers(project: Project, namespace: Namespace) -> list[App]:
+    """Return the apps whose workers may use the publisher's broker, those with the same name for it first."""
+    # A broker can have several names, so only another database rules an app out.
+    database = Project(database=project.database)
+    running = [app for app in namespace.apps if app.workers]
+    apps = [app for app in running if not database.differs_from(_project_of(app))]
+    return sorted(apps, key=lambda app: project.differs_from(_project_of(app)))
+
+
+def _find_queue(name: str, apps: Sequence[App]) -> tuple[App, Queue] | tuple[None, None]:
+    for app in apps:
+        for queue in app.queues:
+            if queue.name == name:
+                return app, queue
+    return None, None
+
+
+def _lost_batches(batches: Sequence[Sent], app: App, queue: Queue, namespace: Namespace, topic: str) -> Iterator[Sent]:
+    """Yield the calls that have left their queue, and whose receipt a worker would have recorded."""
+    if app.report is None or queue.report is None:
         return
+    if not _are_receipts_recorded(queue, namespace, topic):
+        return
+
+    history = namespace.histories[topic]
     # Earlier workers may have recorded no events.
-    oldest = min((each.since or 0 for each in found.snapshot.workers if each.info and each.info.id in ids), default=0)
+    recorded_since = max(history.gap, _oldest_worker_start(queue, namespace))
     empty_at = app.report.last_empty(queue.report)
-    for sent in (sent for sent in batches if sent.at > max(history.gap, oldest) and sent.recorded < empty_at - 1):
-        failure = found.snapshot.outcomes.get(kind_key(sent.name), _NO_RUNS).failure
-        # Celery sends no event for a message that it discards because it cannot read it.
-        if not (failure and failure.at > sent.at and failure.task_id in history.arrivals.unreceived):
-            yield sent
+    for batch in batches:
+        may_be_queued = batch.recorded >= empty_at - 1
+        if may_be_queued or batch.at <= recorded_since:
+            continue
+        if not _was_discarded(batch, history, namespace):
+            yield batch
 
 
-def _are_all_queues_known(found: Namespace) -> bool:
-    reports = [app.report for app in found.apps if app.workers]
-    has_unlisted = found.snapshot.has_more_workers or any(MORE_QUEUES in each.queues for app in found.apps for each in app.active)
-    return all(report is not None and not report.is_cut for report in reports) and not has_unlisted
+def _are_receipts_recorded(queue: Queue, namespace: Namespace, topic: str) -> bool:
+    """Return whether each worker of the queue records at once in this topic that it has received a message."""
+    for worker in queue.workers:
+        if namespace.path + worker.events_topic != topic:
+            return False
+        if worker.pool == "solo" and worker.activity != IDLE:
+            return False  # a solo worker reports no message while it runs a task
+    return True
+
+
+def _oldest_worker_start(queue: Queue, namespace: Namespace) -> float:
+    worker_ids = {worker.id for worker in queue.workers}
+    starts = []
+    for worker in namespace.snapshot.workers:
+        if worker.info is not None and worker.info.id in worker_ids:
+            starts.append(worker.since or 0)
+    return min(starts, default=0)
+
+
+def _was_discarded(batch: Sent, history: History, namespace: Namespace) -> bool:
+    """Return whether a worker has since discarded a message of this task as unreadable.  Celery sends no event for that."""
+    runs = namespace.snapshot.outcomes.get(kind_key(batch.name))
+    if runs is None or runs.failure is None:
+        return False
+    return runs.failure.at > batch.at and runs.failure.task_id in history.arrivals.unreceived
+
+
+def _are_all_queues_known(namespace: Namespace) -> bool:
+    if namespace.snapshot.has_more_workers:
+        return False
+    for app in namespace.apps:
+        if not app.workers:
+            continue
+        if app.report is None or app.report.is_cut:
+            return False
+        if any(MORE_QUEUES in worker.queues for worker in app.active):
+            return False
+    return True
 
 
 def _project_of(app: App) -> Project:
     return Project.of_owner(app.workers[0].owner)
 
 
-def _explain_loss(lost: Sequence[Sent], app: App, found: Namespace) -> tuple[str, str]:
-    first, last = min(each.at for each in lost), max(lost, key=attrgetter("at"))
-    server, used = app.report.server if app.report else ServerReport(), Project.parse(last.project).broker
-    if server.evicted_at > first:
+def _explain_loss(lost: Sequence[Sent], app: App, namespace: Namespace) -> tuple[str, str]:
+    """Return the likely cause, and the advice."""
+    first_at = min(batch.at for batch in lost)
+    last = max(lost, key=attrgetter("at"))
+
+    server = app.report.server if app.report else ServerReport()
+    if server.evicted_at > first_at:
         return "Redis is full, and evicts keys", "Give it more memory, set `maxmemory-policy` to `noeviction`, and repeat the calls"
     if server.restarted_at > last.at:
         return f"Redis has restarted {ago(server.restarted_at)} ago", "Repeat the calls, and set `appendonly` to keep messages"
-    if used and all(Project.of_owner(worker.owner).broker not in ("", used) for worker in found.snapshot.workers):
-        cause = f"the caller uses the broker {used}, and the workers {_project_of(app).broker}"
+
+    caller_broker = Project.parse(last.project).broker
+    if _is_unused_broker(caller_broker, namespace):
+        cause = f"the caller uses the broker {caller_broker}, and the workers {_project_of(app).broker}"
         return cause, "If these are two servers, give the caller the `broker_url` of the workers, and repeat the calls"
-    others = "`celery -A APP inspect active_queues` lists workers that lack the plugin, or belong to another deployment"
-    of_kind = (record for record in found.records_since(first) if record.name == last.name)
-    if any(first + MEASURE_S < record.deliveries[0].due < last.at - MEASURE_S for record in of_kind):
-        return "others have, so something else takes a part of the messages", others
-    return "the queue was purged, or something else has taken them", f"Repeat the calls, unless they have run elsewhere: {others}"
+
+    advice = "`celery -A APP inspect active_queues` lists workers that lack the plugin, or belong to another deployment"
+    received = (record for record in namespace.records_since(first_at) if record.name == last.name)
+    if any(first_at + MEASURE_S < record.deliveries[0].due < last.at - MEASURE_S for record in received):
+        return "others have, so something else takes a part of the messages", advice
+    return "the queue was purged, or something else has taken them", f"Repeat the calls, unless they have run elsewhere: {advice}"
+
+
+def _is_unused_broker(broker: str, namespace: Namespace) -> bool:
+    """Return whether all workers name another broker.  An unknown name, which is empty, matches every broker."""
+    if not broker:
+        return False
+    return all(Project.of_owner(worker.owner).broker not in ("", broker) for worker in namespace.snapshot.workers)
