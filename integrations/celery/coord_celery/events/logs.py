@@ -4,6 +4,9 @@ A task that catches its exception succeeds, and Celery has no event for a messag
 
 Rule: the arguments of a log message may be secrets, so only exceptions, functions and small numbers are recorded.  Outside a
 task, an exception may have the broker's password, so only its type is.
+
+A message is recorded only if the last logger that gets it had a handler when the worker started.  The output of `print` is not
+recorded, and a message that is not a string is recorded without its text.
 """
 
 import logging
