@@ -29,7 +29,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
     """Publishers and workers of different releases understand each other."""
     names = {name: value for name, value in vars(messages).items() if name.endswith("_HEADER") or name in ("RECEIVED", "DELIVERY")}
     assert names == {
-        "NUMBER_HEADER": "coord_number",
+        "MESSAGE_ID_HEADER": "coord_number",
         "SCHEDULE_HEADER": "coord_schedule",
         "RESERVATION_HEADER": "coord_reservation",
         "CONDITION_HEADER": "coord_while_reserved",
@@ -57,7 +57,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
         "RECEIVED": "coord_received",
         "DELIVERY": "coord_delivery",
     }
-    assert messages.second_number("n1") == "n1-again"
+    assert messages.resent_id("n1") == "n1-again"
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ A broker delivers a message again if it is not acknowledged in time.  With Redis
 passes while a worker keeps the message until its ETA, or until a pool process has time.  So several workers can have a copy of one
 message, and a busy worker may start its copy hours after the others.
 
-All copies have the same number.  When a run has ended and there may be copies, the cluster remembers the number, and drops copies
-that come later.  Retries, and tasks that are published again with the same task id, are new messages with new numbers.
+All copies have the same message id.  When a run has ended and there may be copies, the cluster remembers the id, and drops copies
+that come later.  Retries, and tasks that are published again with the same task id, are new messages with new ids.
 
 A message can have copies only if
 
@@ -14,15 +14,15 @@ A message can have copies only if
 - it was parked, because it may be parked, or sent to the broker, twice (`parking.py`),
 - a worker has sent it back to the broker, because that worker may have died before it acknowledged the original,
 - a publisher has sent its task again, because the message may be lost (`sent_again.py`),
-- a beat has published it to a broker that may get it from the next beat, too (`beat/broker.py`).  Its number is the task's id, or
+- a beat has published it to a broker that may get it from the next beat, too (`beat/broker.py`).  Its id is the task's id, or
 - it starts a workflow.  Then a copy is no more likely, but would repeat all steps.
 
-Other tasks store nothing.  A number is remembered for as long as workers have kept the message, plus two visibility timeouts.  So
-the cluster has at most `1 + 2 / HELD_PART` times as many numbers as the workers have messages.  Each takes about 100 bytes.  A task
-that was sent again takes up two numbers for a day.
+Other tasks store nothing.  An id is remembered for as long as workers have kept the message, plus two visibility timeouts.  So
+the cluster has at most `1 + 2 / HELD_PART` times as many ids as the workers have messages.  Each takes about 100 bytes.  A task
+that was sent again takes up two ids for a day.
 
 If a worker dies after it has parked a message or sent it back, and before it acknowledges it, RabbitMQ delivers it again at once.
-Redis does that after the visibility timeout, when the cluster may have forgotten the number.  So there, the worker that gets the
+Redis does that after the visibility timeout, when the cluster may have forgotten the id.  So there, the worker that gets the
 later message acknowledges the earlier one, too.
 """
 
@@ -38,10 +38,10 @@ from coord_celery.messages import (
     HELD_HEADER,
     RECEIVED,
     ParkedHeader,
-    first_number,
-    is_second_number,
-    number_of,
-    second_number,
+    is_resent_id,
+    message_id_of,
+    original_id,
+    resent_id,
 )
 from coord_celery.paths import WORKFLOW_TASK, app_path
 from coord_core import Client
@@ -79,9 +79,13 @@ def can_have_copies(task: Task) -> bool:
     request = task.request
     headers = request.headers or {}
     was_sent_back = ParkedHeader.from_headers(headers) is not None or ATTEMPT_HEADER in headers
-    number = number_of(request)
+    message_id = message_id_of(request)
     return (
-        was_sent_back or is_second_number(number) or number == request.id or task.name == WORKFLOW_TASK or is_delivered_again(task)
+        was_sent_back
+        or is_resent_id(message_id)
+        or message_id == request.id
+        or task.name == WORKFLOW_TASK
+        or is_delivered_again(task)
     )
 
 
@@ -93,9 +97,9 @@ def is_delivered_again(task: Task) -> bool:
     return held_s(task) >= HELD_PART * _visibility_timeout_s(task)
 
 
-def remembered_s(task: Task, number: str | None) -> float:
-    """Return for how many seconds to remember that the running task's message has run, with this number."""
-    if is_second_number(number):
+def remembered_s(task: Task, message_id: str | None) -> float:
+    """Return for how many seconds to remember that the running task's message has run, with this id."""
+    if is_resent_id(message_id):
         return SENT_AGAIN_S
     least_s: float = max(REMEMBERED_S, task.coord_options._cooldown_s)
     return max(least_s, held_s(task) + 2 * _visibility_timeout_s(task)) if is_delivered_again(task) else least_s
@@ -115,27 +119,27 @@ def held_long_s(task: Task) -> float | None:
     return held_s(task) if is_delivered_again(task) else None
 
 
-def run_record_path(task: Task, number: str) -> str:
+def run_record_path(task: Task, message_id: str) -> str:
     """Return the path of the value that exists for some time after this message, or a copy of it, has run."""
-    return app_path(task.app.main, f"called/{number}")
+    return app_path(task.app.main, f"called/{message_id}")
 
 
-def message_lock_path(task: Task, number: str) -> str:
+def message_lock_path(task: Task, message_id: str) -> str:
     """Return the path of the lock that keeps copies of a message apart if its task has no lock."""
-    return f"{run_record_path(task, first_number(number))}/lock"
+    return f"{run_record_path(task, original_id(message_id))}/lock"
 
 
-def record_run(task: Task, client: Client, number: str) -> None:
+def record_run(task: Task, client: Client, message_id: str) -> None:
     """Remember that this message has run, if the release of the lock does not store it."""
-    client.value(run_record_path(task, number)).set(b"", ttl=remembered_s(task, number))
+    client.value(run_record_path(task, message_id)).set(b"", ttl=remembered_s(task, message_id))
 
 
-def number_to_run(task: Task, client: Client, number: str) -> str | None:
-    """Return the number with which this message can run; None if it, or a copy of it, has run."""
-    record = client.value(run_record_path(task, number)).get()
+def message_id_to_run(task: Task, client: Client, message_id: str) -> str | None:
+    """Return the id with which this message can run; None if it, or a copy of it, has run."""
+    record = client.value(run_record_path(task, message_id)).get()
     if record is None:
-        return number
-    return number_to_run(task, client, second_number(number)) if record.value == SENT_AGAIN else None
+        return message_id
+    return message_id_to_run(task, client, resent_id(message_id)) if record.value == SENT_AGAIN else None
 
 
 def _visibility_timeout_s(task: Task) -> float:

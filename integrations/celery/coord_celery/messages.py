@@ -35,8 +35,8 @@ from coord_core.protocol.parking import MESSAGE_BYTES_MAX
 
 # Headers of every task that is published with the plugin.
 
-#: A random id of the message, called its number.  Copies of a message have the same number.
-NUMBER_HEADER = "coord_number"
+#: A random id of the message, which its copies share.  Stored and released fields call it `number`.
+MESSAGE_ID_HEADER = "coord_number"
 
 #: The reservation of the task's key: "<version> <path>".
 RESERVATION_HEADER = "coord_reservation"
@@ -150,7 +150,7 @@ _PER_MESSAGE_HEADERS = frozenset(
     }
 )
 
-#: Suffix that is appended to a message's id (NUMBER_HEADER) when its task is resent.
+#: Suffix that is appended to a message's id (MESSAGE_ID_HEADER) when its task is resent.
 _RESENT_SUFFIX = "-again"
 
 #: The header that makes kombu decompress the body.
@@ -263,7 +263,7 @@ class WindowHeader:
 class ParkedHeader:
     """The header that marks a message that is or was parked."""
 
-    #: The message's id (NUMBER_HEADER).  A message without one gets one when it first has to wait.
+    #: The message's id (MESSAGE_ID_HEADER).  A message without one gets one when it first has to wait.
     number: str
     #: The key of the queue in which the message waits in the cluster.
     key: str
@@ -304,30 +304,30 @@ def turn_keys(headers: Any) -> set[str]:
     return keys
 
 
-def new_number() -> str:
+def random_id() -> str:
     return os.urandom(8).hex()
 
 
-def second_number(number: str) -> str:
-    """Return the number under which a task is resent if its message may be lost.  All resends have the same number."""
-    if is_second_number(number):
-        return number
-    return number + _RESENT_SUFFIX
+def resent_id(message_id: str) -> str:
+    """Return the id under which a task is resent if its message may be lost.  All resends have the same id."""
+    if is_resent_id(message_id):
+        return message_id
+    return message_id + _RESENT_SUFFIX
 
 
-def is_second_number(number: str | None) -> bool:
-    return number is not None and number.endswith(_RESENT_SUFFIX)
+def is_resent_id(message_id: str | None) -> bool:
+    return message_id is not None and message_id.endswith(_RESENT_SUFFIX)
 
 
-def first_number(number: str) -> str:
-    """Return the number of the task's first message."""
-    return number.removesuffix(_RESENT_SUFFIX)
+def original_id(message_id: str) -> str:
+    """Return the id of the task's first message."""
+    return message_id.removesuffix(_RESENT_SUFFIX)
 
 
 def fresh_headers(task_id: str | None, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the headers of a new message: with a new number, and without our headers that a retry has inherited from its run.
+    """Return the headers of a new message: with a new id, and without our headers that a retry has inherited from its run.
 
-    A beat gives a number of its own, because the next beat may publish the same message.
+    A beat gives an id of its own, because the next beat may publish the same message.
     """
     given_headers = options.get("headers") or {}
     headers = {}
@@ -336,15 +336,15 @@ def fresh_headers(task_id: str | None, options: dict[str, Any]) -> dict[str, Any
             headers[name] = value
 
     if options.get("retries"):
-        headers[NUMBER_HEADER] = new_number()
+        headers[MESSAGE_ID_HEADER] = random_id()
         if task_id and may_share_id(given_headers):
             headers[GIVEN_ID_HEADER] = True
         return headers
 
     headers.pop(WINDOW_HEADER, None)
-    if task_id and given_headers.get(NUMBER_HEADER) == task_id:  # a beat has numbered the message
+    if task_id and given_headers.get(MESSAGE_ID_HEADER) == task_id:  # a beat has given the message its id
         return headers
-    headers[NUMBER_HEADER] = new_number()
+    headers[MESSAGE_ID_HEADER] = random_id()
     if task_id:
         headers[GIVEN_ID_HEADER] = True
     return headers
@@ -357,7 +357,7 @@ def may_share_id(headers: dict[str, Any]) -> bool:
     """
     if GIVEN_ID_HEADER in headers:
         return True
-    is_from_plugin = NUMBER_HEADER in headers or PARKED_HEADER in headers
+    is_from_plugin = MESSAGE_ID_HEADER in headers or PARKED_HEADER in headers
     return not is_from_plugin
 
 
@@ -369,16 +369,16 @@ def expiry_of(request: Any) -> float | None:
     return float(expires.timestamp())
 
 
-def number_of(request: Any) -> str | None:
-    """Return the number of the running task's message.
+def message_id_of(request: Any) -> str | None:
+    """Return the id of the running task's message.
 
-    Messages of `send_task` and of other programs have none of ours.  Redis and SQS number them; RabbitMQ does not.
+    Messages of `send_task` and of other programs have none of ours.  Redis and SQS give them ids; RabbitMQ does not.
     """
     headers = request.headers or {}
     parked_header = ParkedHeader.from_headers(headers)
     if parked_header is not None:
         return parked_header.number
-    message_id = headers.get(NUMBER_HEADER) or _delivery_tag(request)
+    message_id = headers.get(MESSAGE_ID_HEADER) or _delivery_tag(request)
     return message_id if isinstance(message_id, str) else None
 
 
@@ -476,9 +476,9 @@ def headers_of_copies(request: Any, held_s: float | None) -> dict[str, Any]:
     received = request.headers or {}
     headers: dict[str, Any] = {}
 
-    message_id = number_of(request)
+    message_id = message_id_of(request)
     if message_id is not None:
-        headers[NUMBER_HEADER] = message_id
+        headers[MESSAGE_ID_HEADER] = message_id
         if may_share_id(received):
             headers[GIVEN_ID_HEADER] = True
 
@@ -557,7 +557,7 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
             if name == TENANT_HEADER or not name.startswith("coord_"):
                 headers[name] = value
         headers.update(call.headers)
-        headers[NUMBER_HEADER] = new_number()
+        headers[MESSAGE_ID_HEADER] = random_id()
 
         options = {name: value for name, value in self.options.items() if name not in ("expiration", "reply_to")}
         options |= {"correlation_id": task_id, "content_type": content_type, "content_encoding": encoding}

@@ -188,15 +188,15 @@ def is_lock_of(task_name: str, path: str) -> bool:
     return path.startswith(task_prefixes(task_name))
 
 
-def parked_id(task_id: str, retries: int, replacements: int, number: str | None = None) -> str:
+def parked_id(task_id: str, retries: int, replacements: int, message_id: str | None = None) -> str:
     """Return the id under which a task is parked.
 
     A retry, and a task that has replaced another with the same task id, has its own, because its message is a different one.
-    `number`: that of the message, if other calls can have the same task id.
+    `message_id`: that of the message, if other calls can have the same task id.
     """
     own = f"{_segment(task_id, ID_BYTES_MAX)}.{retries}" if retries else _segment(task_id, ID_BYTES_MAX)
     own = f"{own}+{replacements}" if replacements else own
-    return own if number is None else f"{own}#{hashlib.sha256(number.encode()).hexdigest()[:12]}"
+    return own if message_id is None else f"{own}#{hashlib.sha256(message_id.encode()).hexdigest()[:12]}"
 
 
 def spare_id(piece_id: str) -> str:

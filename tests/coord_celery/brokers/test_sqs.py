@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery.app.task import Context
-from coord_celery.messages import PARKED_HEADER, TaskMessage, number_of, receive
+from coord_celery.messages import PARKED_HEADER, TaskMessage, message_id_of, receive
 from coord_celery.waiting import lost_turns
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, parking_path
@@ -141,7 +141,7 @@ def test_deliveries_of_a_message_without_a_number_are_known_as_copies(make_shop)
         for _ in range(2):
             message = until(lambda: connection.default_channel.basic_get(shop.app.conf.task_default_queue, no_ack=True), "it comes")
             receive(request := worker_request(task, message))
-            seen.append((number_of(Context(request.request_dict)), request.delivery_info["redelivered"]))
+            seen.append((message_id_of(Context(request.request_dict)), request.delivery_info["redelivered"]))
     assert seen == [(seen[0][0], False), (seen[0][0], True)]
 
 

@@ -17,7 +17,7 @@ PACED = replace(NEW, has_rate=True)
 HELD = Blocker("full", "/lock", BlockerKind.KEY, "other")
 ITSELF, ENDING, TURN = replace(HELD, holder="me"), replace(HELD, is_ending=True), Blocker("parked", "/lock", BlockerKind.KEY)
 FOREIGN = replace(HELD, holder=None, is_foreign=True)
-FULL, SHARED = Blocker("full", "/permits", BlockerKind.OWN, "other"), Blocker("full", "/crm", BlockerKind.SHARED, "other")
+FULL, SHARED = Blocker("full", "/permits", BlockerKind.OWN_PERMITS, "other"), Blocker("full", "/crm", BlockerKind.SHARED, "other")
 RATE, PAUSE = Blocker("rate", "/rate", BlockerKind.SHARED), Blocker("paused", "/crm", BlockerKind.SHARED)
 
 
@@ -51,7 +51,7 @@ TABLE = {
     "a copy that finds a permit goes back": (
         limited(),
         NEW,
-        Blocker("copy", "/permits", BlockerKind.OWN, "me"),
+        Blocker("copy", "/permits", BlockerKind.OWN_PERMITS, "me"),
         Action.REQUEUE,
         None,
     ),
@@ -92,7 +92,7 @@ def test_outcome(case):
 
 
 def test_rates_and_pauses_never_skip_a_call():
-    behind = [replace(RATE, reason="parked"), Blocker("parked", "/permits", BlockerKind.OWN)]
+    behind = [replace(RATE, reason="parked"), Blocker("parked", "/permits", BlockerKind.OWN_PERMITS)]
     for options, (message, blocker) in itertools.product(ALL_OPTIONS, [(PACED, RATE), (NEW, PAUSE), *((PACED, b) for b in behind)]):
         outcome = decide(options, message, blocker)
         assert (outcome.action, outcome.waiting_max) == (Action.WAIT, None), (options, blocker)

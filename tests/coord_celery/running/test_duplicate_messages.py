@@ -14,7 +14,7 @@ from celery.app.trace import build_tracer
 from celery.exceptions import Reject
 from coord_celery import LimitedOptions, SingletonOptions, limited_task, singleton_task
 from coord_celery.copies import acknowledge_former
-from coord_celery.messages import NUMBER_HEADER
+from coord_celery.messages import MESSAGE_ID_HEADER
 from coord_celery.settings import VISIBILITY_TIMEOUT_S
 from coord_celery.waiting.parking import parking_path
 
@@ -139,7 +139,7 @@ def test_task_that_two_beats_have_published_runs_once(app, declare, runs, second
     """The first beat died before it had stored that the broker has the task.  Then the key is free for the next due time."""
 
     def publish(task_id="due"):
-        return task.apply_async(task_id=task_id, headers={NUMBER_HEADER: task_id})
+        return task.apply_async(task_id=task_id, headers={MESSAGE_ID_HEADER: task_id})
 
     def publish_again(task):
         if second == "during the run" and len(runs) == 1:

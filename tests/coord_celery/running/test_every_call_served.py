@@ -193,7 +193,7 @@ def test_retry_runs_despite_late_cleanup_of_the_first_attempts_reservation(app, 
 
 def test_task_frees_its_key_even_if_an_older_message_is_dropped_concurrently(declare, ran, monkeypatch):
     """A reservation that stayed would take the place of every later retry."""
-    sync, check_turn = declare(on_duplicate="replace"), admission._check_turn
+    sync, check_turn = declare(on_duplicate="replace"), admission._check_timeout_and_join
     sync.delay(7, "new")
     sync.apply_async((7, "old"), retries=1)
     new, old = take(sync), take(sync)
@@ -204,7 +204,7 @@ def test_task_frees_its_key_even_if_an_older_message_is_dropped_concurrently(dec
             other_worker.submit(run, sync, old).result()
         return check_turn(state)
 
-    monkeypatch.setattr(admission, "_check_turn", drop_the_old_one)
+    monkeypatch.setattr(admission, "_check_timeout_and_join", drop_the_old_one)
     run(sync, new)
     sync.apply_async((7, "later retry"), retries=1)
     run_next(sync)

@@ -9,7 +9,7 @@ from celery.app.trace import trace_task
 from celery.exceptions import TaskRevokedError
 from celery.signals import before_task_publish
 from coord_celery import SingletonConflict
-from coord_celery.messages import NUMBER_HEADER
+from coord_celery.messages import MESSAGE_ID_HEADER
 from coord_celery.waiting.parking import decode_message
 
 from tests.coord_celery.conftest import assert_no_overlap, on_both_brokers
@@ -50,7 +50,7 @@ def deliver_again(shop, monkeypatch):
 
     def deliver_again(result):
         name, args, headers = sent[result.id]
-        send(shop.app, name, args, task_id=result.id, headers={NUMBER_HEADER: headers[NUMBER_HEADER]})
+        send(shop.app, name, args, task_id=result.id, headers={MESSAGE_ID_HEADER: headers[MESSAGE_ID_HEADER]})
 
     monkeypatch.setattr(Celery, "send_task", record_call)
     return deliver_again

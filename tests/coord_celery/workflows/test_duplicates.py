@@ -43,7 +43,7 @@ def test_copy_waits_while_the_step_runs_and_is_then_dropped(bench, monkeypatch, 
 
 
 def test_copy_that_cannot_be_parked_goes_back_to_the_broker(bench, monkeypatch):
-    monkeypatch.setattr("coord_celery.waiting.parking.park", Mock(side_effect=errors.LimitExceeded("a test")))
+    monkeypatch.setattr("coord_celery.waiting.parking.park_at_lock", Mock(side_effect=errors.LimitExceeded("a test")))
     result, message = start(bench, bench.step("a"))
     seen = []
     deliver_during_step(bench, message, then=lambda: seen.append((result.state, len(bench.fetch()))))

@@ -26,7 +26,7 @@ from coord_celery.beat.run_now import requests_in, requests_path
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
 from coord_celery.errors import DuplicateTask
-from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, NUMBER_HEADER, SCHEDULE_HEADER
+from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, MESSAGE_ID_HEADER, SCHEDULE_HEADER
 from coord_celery.signing import Keyring, KeysUnusable, warn_of_unsigned
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import errors
@@ -296,7 +296,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         headers = {**(options.get("headers") or {}), **own}
         task_id = task_id_at(self._settings.schedule, entry.name, due)
         if not self._broker.deduplicates:
-            headers[NUMBER_HEADER] = task_id  # With this header, workers can drop the second copy of a singleton or limited task.
+            headers[MESSAGE_ID_HEADER] = (
+                task_id  # With this header, workers can drop the second copy of a singleton or limited task.
+            )
         options |= {"headers": headers, "task_id": task_id, **self._broker.options}
         # Unwrap the schedule, because monitoring tools read it.
         plain = entry.schedule.schedule if isinstance(entry.schedule, Bounded) else entry.schedule

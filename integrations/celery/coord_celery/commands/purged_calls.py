@@ -17,7 +17,7 @@ from coord_celery.copies import SENT_AGAIN_S, run_record_path
 from coord_celery.events.observer import Observer
 from coord_celery.events.records import TaskDelivery, encode, identify, in_batches
 from coord_celery.events.settings import EventsSettings
-from coord_celery.messages import HELD_HEADER, Reservation, WindowHeader, may_share_id, new_number, number_of
+from coord_celery.messages import HELD_HEADER, Reservation, WindowHeader, may_share_id, message_id_of, random_id
 from coord_celery.paths import is_spare
 from coord_celery.reports.activity import Activity
 from coord_celery.reports.outcomes import Batch
@@ -108,7 +108,7 @@ class Purger:
             raise faults[0]
 
     def _free_key(self, call: WaitingCall, request: Context) -> None:
-        number = number_of(request)
+        number = message_id_of(request)
         if reservation := Reservation.from_headers(request.headers):
             abandon_reservation(self._client, reservation, number)
         if window := WindowHeader.from_headers(request.headers):
@@ -219,4 +219,4 @@ def _event_of(request: Context) -> dict[str, Any]:
     event = new_event(
         "task-revoked", uuid=request.id, name=request.task, hostname=HOSTNAME, terminated=False, signum=None, expired=False
     )
-    return identify(event, TaskDelivery(request.id, request.retries or 0, attempt=new_number(), acks_late=False))
+    return identify(event, TaskDelivery(request.id, request.retries or 0, attempt=random_id(), acks_late=False))

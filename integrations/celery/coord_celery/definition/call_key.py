@@ -34,7 +34,7 @@ from coord_celery.adapter.task import as_sent
 from coord_celery.definition.hashed_keys import SECRET_NAMES, hashed
 from coord_celery.definition.parameters import Default, Given, Parameters, Places, Source, value_of
 from coord_celery.definition.values import text_of, without_process_details
-from coord_celery.messages import NUMBER_HEADER, TENANT_HEADER
+from coord_celery.messages import MESSAGE_ID_HEADER, TENANT_HEADER
 from coord_celery.setting_names import misconfigured
 
 logger = logging.getLogger("coord.celery")
@@ -512,7 +512,7 @@ def headers_of_run(task: KeyedByTenant) -> Mapping[str, Any]:
 
     headers = request.headers or {}
     request.headers = headers
-    is_from_plugin = TENANT_HEADER in headers or NUMBER_HEADER in headers
+    is_from_plugin = TENANT_HEADER in headers or MESSAGE_ID_HEADER in headers
     if not is_from_plugin:
         set_tenant_header(task, headers)
     return headers

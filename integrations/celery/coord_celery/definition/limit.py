@@ -65,7 +65,7 @@ class Limit:
     limit: int | None = None
     #: How often tasks may start, as in `LimitedOptions`, but not a function.
     rate_limit: str | float | None = None
-    #: How many tasks may start at the same time after an idle time.
+    #: How many tasks may start at the same time after an idle time.  If you raise it, the new part fills up at the rate.
     burst: int = 1
     #: Format string over the task's arguments, or a function of them.  The limit applies to each key separately.  None: it applies
     #: to all calls together.

@@ -55,8 +55,8 @@ _Duration: TypeAlias = float | Any
 class GuardOptions:
     """The options that singleton and limited tasks have in common.  Immutable; raises one `ValueError` that lists all errors."""
 
-    #: Format string over the arguments (`"user-{user_id}"`), or a function of the task's arguments that returns a str.  None: see
-    #: `unique_on`.
+    #: Format string over the arguments (`"user-{user_id}"`), or a function of the task's arguments that returns a str, an int
+    #: or a UUID.  None: see `unique_on`.
     key: str | KeyFunction | None = None
     #: Names of the arguments that make the key.  None: all arguments.  (): one key for all calls of the task.
     unique_on: tuple[str, ...] | list[str] | str | None = None

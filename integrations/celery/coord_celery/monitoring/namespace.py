@@ -59,11 +59,8 @@ class Namespace:
 
     @property
     def is_empty(self) -> bool:
-        if self.apps or self.schedules:
-            return False
-        if self.histories or self.loading:
-            return False
-        return not self.tasks and not self.snapshot.lots
+        contents = (self.apps, self.schedules, self.histories, self.loading, self.tasks, self.snapshot.lots)
+        return not any(contents)
 
     def describe_caller(self, name: str) -> str:
         """Return " by …" with the latest caller of a kind of task; "" if that is not known."""

@@ -384,7 +384,7 @@ def _awaited_path(task: TaskInfo, delivery: Delivery, snapshot: Snapshot) -> str
     """Return the path of the lock or limit that a parked task waits for now."""
     path = snapshot.namespace + delivery.details.waits_for
     gate = snapshot.gates.get(path)
-    if gate is not None and gate.unnamed + gate.called > 0:
+    if gate is not None and (gate.unnamed or gate.called):
         return path
     # The task is not at the gate where it was parked.  Its queue may wait for another limit now.
     return snapshot.long_queues.get(task.name, path)

@@ -18,7 +18,7 @@ from kombu.utils.uuid import uuid
 from msgspec.structs import replace
 
 from coord_celery.errors import CoordUnavailable
-from coord_celery.messages import ENTRY_HEADER, GIVEN_ID_HEADER, NUMBER_HEADER, WINDOW_HEADER, WindowHeader, delay_s, new_number
+from coord_celery.messages import ENTRY_HEADER, GIVEN_ID_HEADER, MESSAGE_ID_HEADER, WINDOW_HEADER, WindowHeader, delay_s, random_id
 from coord_celery.paths import project_path, windows_path
 from coord_celery.project import Project
 from coord_celery.publishing.ended import has_ended
@@ -79,10 +79,10 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
         if not can_share_run:
             return send(task_id=uuid(), headers=headers, countdown=delay_s(task.app, task.singleton.debounce))
 
-        message_id = new_number()
+        message_id = random_id()
         now = time.time()
         countdown = _countdown(task, window, now)
-        window_headers = {NUMBER_HEADER: message_id, GIVEN_ID_HEADER: True, WINDOW_HEADER: WindowHeader(path, ticket).header()}
+        window_headers = {MESSAGE_ID_HEADER: message_id, GIVEN_ID_HEADER: True, WINDOW_HEADER: WindowHeader(path, ticket).header()}
         result = send(
             task_id=window.task_id,
             headers=headers | window_headers,

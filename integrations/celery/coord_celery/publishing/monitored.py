@@ -16,7 +16,7 @@ from celery import Task
 from kombu.utils.uuid import uuid
 
 from coord_celery.adapter.signals import is_success_handled
-from coord_celery.messages import BEAT_HEADERS, DUPLICATE_HEADER, NUMBER_HEADER, new_number
+from coord_celery.messages import BEAT_HEADERS, DUPLICATE_HEADER, MESSAGE_ID_HEADER, random_id
 
 #: True in the thread that runs a beat.
 is_in_beat = ContextVar("is_in_beat", default=False)
@@ -33,8 +33,8 @@ def is_monitored(task: Task, headers: Mapping[str, Any]) -> bool:
 def send_to_be_skipped(holder_task_id: str, headers: dict[str, Any], send: Callable[..., Any]) -> None:
     """Send a duplicate as a message that stores no result and calls no callback.
 
-    It gets its own id and number: the next beat may send the call again, when it is no duplicate any more.
+    It gets its own task id and message id: the next beat may send the call again, when it is no duplicate any more.
     """
     # Copy deeply, because tracing tools write all headers into a nested one, which a resent task would share.
-    duplicate_headers = copy.deepcopy(headers) | {NUMBER_HEADER: new_number(), DUPLICATE_HEADER: holder_task_id}
+    duplicate_headers = copy.deepcopy(headers) | {MESSAGE_ID_HEADER: random_id(), DUPLICATE_HEADER: holder_task_id}
     send(task_id=uuid(), headers=duplicate_headers, ignore_result=True, link=None, link_error=None, countdown=None, eta=None)

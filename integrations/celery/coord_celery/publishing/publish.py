@@ -42,12 +42,12 @@ from coord_celery.messages import (
     CONDITION_HEADER,
     ENTRY_HEADER,
     JOINED_HEADER,
+    MESSAGE_ID_HEADER,
     MONITORED_HEADER,
-    NUMBER_HEADER,
     RESERVATION_HEADER,
     Reservation,
     fresh_headers,
-    number_of,
+    message_id_of,
 )
 from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.project import Project
@@ -196,7 +196,7 @@ def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, 
         result = debounce.publish(task, key, headers, send)
         return replies.shared_result(task, result)
 
-    wanted = _queued_task(task, link.settings.project, str(task_id), headers[NUMBER_HEADER], options)
+    wanted = _queued_task(task, link.settings.project, str(task_id), headers[MESSAGE_ID_HEADER], options)
     return PreparedCall(task, key, wanted, headers, options, send)
 
 
@@ -270,7 +270,7 @@ def should_reserve(task: Singleton, link: AppLink, options: dict[str, Any]) -> b
     return all(options.get(name) is None for name in _CANVAS_OPTIONS)
 
 
-def _queued_task(task: Singleton, project: Project, task_id: str, number: str, options: dict[str, Any]) -> QueuedTask:
+def _queued_task(task: Singleton, project: Project, task_id: str, message_id: str, options: dict[str, Any]) -> QueuedTask:
     """Return what to store.  The reservation ends `queued_ttl` after the ETA, but not later than the task expires."""
     now = time.time()
     due = now + _seconds_until_due(task, options)
@@ -290,7 +290,7 @@ def _queued_task(task: Singleton, project: Project, task_id: str, number: str, o
         since=now,
         due=due,
         until=until,
-        number=number,
+        number=message_id,
         is_replaceable=task.singleton._is_replaceable,
         is_retry=bool(options.get("retries")),
         expires=expiry,
@@ -448,7 +448,7 @@ def _is_own_reservation(task: Singleton, taken: KeyTaken) -> bool:
     if taken.queued is None:
         return False
     run = task._own_run
-    return run is not None and taken.queued.number == number_of(run.request)
+    return run is not None and taken.queued.number == message_id_of(run.request)
 
 
 def _will_not_serve(call: PreparedCall, taken: KeyTaken, reads: read_first.Reads) -> bool:

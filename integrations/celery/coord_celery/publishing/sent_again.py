@@ -4,16 +4,16 @@ For example, the queue was purged, or the broker has lost its data.  But the fir
 front of it, or a worker keeps it for a while.  So workers can get both messages, in any order or at the same time.  One of them
 runs:
 
-    1. publisher    records under the first message's number that the task is sent again
+    1. publisher    records under the first message's id that the task is sent again
     2. publisher    writes the reservation anew.  If the task has started, there is none, and nothing is sent
-    3. publisher    sends the task with the second number
-    4. worker       with the first message: gets no lock if there is a record.  Then it uses the second number, too
+    3. publisher    sends the task with the resent id
+    4. worker       with the first message: gets no lock if there is a record.  Then it uses the resent id, too
 
 So a task whose first message has started is not sent again, and otherwise the messages are copies (`copies.py`).  The record alone
 stops no message.  If the publisher dies between two steps, the first message still runs, and a later call sends the task again.
 
-A *number* is the id of a message.  The *second number* is the first one with a suffix (`messages.second_number`).  Each further
-message of the task has the second number, too.
+The *resent id* is the first message's id with a suffix (`messages.resent_id`).  Each further message of the task
+has the resent id, too.
 
 The second message has the arguments and headers of the new call, and the options of the first one, which the reservation stores.
 It cannot store a chain, a callback or other options that are no plain values.  Such a task is not sent again: the new call takes
@@ -30,7 +30,7 @@ from typing import Any
 from celery.backends.rpc import RPCBackend
 
 from coord_celery.copies import SENT_AGAIN, SENT_AGAIN_S, run_record_path
-from coord_celery.messages import DUE_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, second_number
+from coord_celery.messages import DUE_HEADER, MESSAGE_ID_HEADER, RESERVATION_HEADER, Reservation, resent_id
 from coord_celery.publishing.singleton import Singleton
 from coord_celery.reservations.reservation import KeyReserved, KeyTaken, QueuedTask, restore
 from coord_core import errors
@@ -143,8 +143,8 @@ def send_again(
     if not _is_overdue(queued) or cannot_send_again(taken, options):
         return
 
-    message_id = queued.number or headers[NUMBER_HEADER]
-    resent = replace(queued, due=now, number=second_number(message_id))
+    message_id = queued.number or headers[MESSAGE_ID_HEADER]
+    resent = replace(queued, due=now, number=resent_id(message_id))
     is_first_resend = resent.number != message_id
     try:
         client = task._coord_link.client()
@@ -160,7 +160,7 @@ def send_again(
     logger.info("%s[%s] is sent again: no worker has seen it for %d s", task.name, taken.task_id, now - queued.due)
     new_reservation = Reservation(reservation.path, version)
     try:
-        headers = headers | {NUMBER_HEADER: resent.number, RESERVATION_HEADER: new_reservation.header()}
+        headers = headers | {MESSAGE_ID_HEADER: resent.number, RESERVATION_HEADER: new_reservation.header()}
         if queued.stands_in_for is not None:
             headers.update(queued.stands_in_for.headers())
         overrides = _original_options(queued, options)

@@ -17,7 +17,7 @@ from typing import Any
 
 from coord_celery.cleanup import cleanup
 from coord_celery.link import AppLink
-from coord_celery.messages import Condition, Reservation, is_second_number
+from coord_celery.messages import Condition, Reservation, is_resent_id
 from coord_celery.paths import project_path
 from coord_celery.project import Project
 from coord_celery.reservations.read_first import Reads
@@ -112,13 +112,13 @@ class QueuedTask:
         fields["options"] = self.options
         return json.dumps(fields).encode()
 
-    def is_of(self, task_id: str, number: str | None) -> bool:
-        """Return whether it belongs to this task.  Calls that replace each other may have one id, and differ by their numbers."""
+    def is_of(self, task_id: str, message_id: str | None) -> bool:
+        """Return whether it belongs to this task.  Calls that replace each other may share a task id, but not a message id."""
         if self.task_id != task_id:
             return False
         if not self.is_replaceable:
             return True
-        return self.number in ("", number)
+        return self.number in ("", message_id)
 
     def has_ended(self) -> bool:
         """Return whether the reservation no longer blocks its key, although its value still exists."""
@@ -250,7 +250,7 @@ def reserve(
     """Reserve the key for a task, unless another one has reserved it or runs under `lock`.
 
     Takes one round trip if the key is free.  A task that starts takes the lock and deletes its reservation in one step
-    (`runner.py`), so there is no moment at which the key looks free.
+    (`running/admission.py`), so there is no moment at which the key looks free.
 
     The tasks in `ignored_ids` and the tasks of other projects do not count.  If another project has reserved the key, this task
     gets a reservation under a path of its own project.
@@ -360,18 +360,18 @@ def restore(link: AppLink, reserved: KeyReserved) -> None:
     """Undo a reservation: abandon it, or give it back to the task that it has replaced."""
     replaced = reserved.replaced
     if replaced is None:
-        abandon(link, reserved.reservation, number=None)
+        abandon(link, reserved.reservation, message_id=None)
         return
 
     # A restored reservation has a new version.  Only replaceable and resent tasks still recognize it as their own.  Any other task
     # would not delete the reservation, so let it expire at that task's ETA.
-    if replaced.is_replaceable or is_second_number(replaced.number):
+    if replaced.is_replaceable or is_resent_id(replaced.number):
         ttl = replaced.ttl()
     else:
         ttl = replaced.due - time.time()
 
     if ttl <= 0:
-        abandon(link, reserved.reservation, number=None)
+        abandon(link, reserved.reservation, message_id=None)
     else:
         _rewrite_reservation(link, reserved.reservation, replaced, ttl)
 
@@ -385,26 +385,26 @@ def _rewrite_reservation(link: AppLink, reservation: Reservation, queued: Queued
     now_or_later(reservation.path, rewrite)
 
 
-def withdraw(link: AppLink, reservation: Reservation, number: str | None = None) -> bool:
+def withdraw(link: AppLink, reservation: Reservation, message_id: str | None = None) -> bool:
     """Delete the reservation if it still exists.  Return False if that is left to the background.
 
     If the cluster does not answer, or a soft time limit or Ctrl-C interrupts the call, it is deleted in the background.  Otherwise
     it would block the key until its TTL ends.
 
-    `number`: the number of a replaceable message.  Its publisher and other workers can rewrite its reservation at any time.
+    `message_id`: the id of a replaceable message.  Its publisher and other workers can rewrite its reservation at any time.
     """
 
     def delete() -> None:
         is_deleted = _delete_reservation(link, reservation)
-        if not is_deleted and number:
-            _delete_reservation_of_message(link, reservation.path, number)
+        if not is_deleted and message_id:
+            _delete_reservation_of_message(link, reservation.path, message_id)
 
     return now_or_later(reservation.path, delete)
 
 
-def withdraw_number(link: AppLink, path: str, number: str) -> None:
+def withdraw_for_message(link: AppLink, path: str, message_id: str) -> None:
     """Like `withdraw`, for a task that was sent again: each resend gives its reservation a new version."""
-    now_or_later(path, lambda: _delete_reservation_of_message(link, path, number))
+    now_or_later(path, lambda: _delete_reservation_of_message(link, path, message_id))
 
 
 def now_or_later(path: str, action: Callable[[], object]) -> bool:
@@ -421,19 +421,19 @@ def now_or_later(path: str, action: Callable[[], object]) -> bool:
     return True
 
 
-def abandon(link: AppLink, reservation: Reservation, number: str | None) -> None:
+def abandon(link: AppLink, reservation: Reservation, message_id: str | None) -> None:
     """Like `withdraw`, for a message that will not run: see `abandon_reservation`."""
-    now_or_later(reservation.path, lambda: abandon_reservation(link.client(), reservation, number))
+    now_or_later(reservation.path, lambda: abandon_reservation(link.client(), reservation, message_id))
 
 
-def abandon_reservation(client: Client, reservation: Reservation, number: str | None) -> None:
+def abandon_reservation(client: Client, reservation: Reservation, message_id: str | None) -> None:
     """Free the key of a message that will not run, also if its reservation was written again.  Tasks that it replaced run."""
     value = client.value(reservation.path)
     while True:
         version, queued = _decode_reservation(value.get())
         if queued is None:
             return
-        is_own = version == reservation.version or queued.number == number
+        is_own = version == reservation.version or queued.number == message_id
         if not is_own:
             return
         if give_up(value, version, queued):
@@ -486,11 +486,11 @@ def _delete_reservation(link: AppLink, reservation: Reservation) -> bool:
     return link.client().value(reservation.path).delete(expected=reservation.version)
 
 
-def _delete_reservation_of_message(link: AppLink, path: str, number: str) -> None:
+def _delete_reservation_of_message(link: AppLink, path: str, message_id: str) -> None:
     value = link.client().value(path)
     while True:
         version, queued = _decode_reservation(value.get())
-        if queued is None or queued.number != number:
+        if queued is None or queued.number != message_id:
             return
         if value.delete(expected=version):
             return

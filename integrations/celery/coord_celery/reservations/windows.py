@@ -41,10 +41,10 @@ class Window(msgspec.Struct, frozen=True, omit_defaults=True):
     #: could run.
     is_sealed: bool = False
 
-    def replaces(self, ticket: int, number: str | None) -> bool:
+    def replaces(self, ticket: int, message_id: str | None) -> bool:
         """Whether the last call of this window is a later one than that of a message."""
         if ticket == self.ticket:
-            return number != self.number
+            return message_id != self.number
         return ticket < self.ticket
 
 
@@ -129,12 +129,12 @@ def update(link: AppLink, path: str, change: Callable[[Windows], Windows], known
         known = None
 
 
-def close(link: AppLink, header: WindowHeader, task_id: str, number: str | None) -> None:
+def close(link: AppLink, header: WindowHeader, task_id: str, message_id: str | None) -> None:
     """Remove the window of a message that will not run, unless a later call has replaced that message."""
 
     def remove_window(windows: Windows) -> Windows:
         window = windows.find(task_id)
-        if window is None or window.replaces(header.ticket, number):
+        if window is None or window.replaces(header.ticket, message_id):
             return windows
         return windows.without(task_id)
 

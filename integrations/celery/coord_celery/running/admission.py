@@ -23,7 +23,7 @@ from coord_celery.messages import (
     FOLLOWS_HEADER,
     JOINED_HEADER,
     STAND_IN_HEADER,
-    is_second_number,
+    is_resent_id,
     turn_keys,
 )
 from coord_celery.paths import WORKFLOW_TASK, is_spare, task_ids_of
@@ -118,7 +118,7 @@ def _admit_from_broker(run: Run) -> Outcome:
         return outcome
     if (outcome := standing_in.check(run)) is not None:
         return outcome
-    if (outcome := _check_turn(run)) is not None:
+    if (outcome := _check_timeout_and_join(run)) is not None:
         return outcome
     return _acquire(run)
 
@@ -144,7 +144,7 @@ def _check_duplicate(run: Run) -> Outcome | None:
     return skip(f"task {run.headers[DUPLICATE_HEADER]} was queued or running")
 
 
-def _check_turn(run: Run) -> Outcome | None:
+def _check_timeout_and_join(run: Run) -> Outcome | None:
     """Return the outcome of a task that has waited for `wait_timeout`, or has joined another one that has left a result."""
     has_expired = run.parked_header is not None and run.parked_header.expired
     if has_expired and run.options.wait_timeout is not None:
@@ -317,7 +317,7 @@ def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_
         run.remove_fence()
         return answer
 
-    if not is_second_number(run.number):  # a resent task's reservation may have been rewritten for another message
+    if not is_resent_id(run.number):  # a resent task's reservation may have been rewritten for another message
         run.reservation = None
     if answer.delay_s:
         time.sleep(answer.delay_s)
@@ -332,10 +332,10 @@ def _job_of(run: Run, turn: str, to_park: tuple[str, Wait] | None, sleep_ms_max:
         piece_id, wait = to_park
 
     record_path = ""
-    number = run.checked_number
+    message_id = run.checked_number
     is_spare_wait = wait is not None and wait.replace
-    if number is not None and not is_spare_wait:
-        record_path = run_record_path(run.task, number)
+    if message_id is not None and not is_spare_wait:
+        record_path = run_record_path(run.task, message_id)
 
     reservation = None
     if run.reservation is not None:
@@ -402,7 +402,7 @@ def _message_of(run: Run) -> Message:
         deadline = None
     joined_id = None if has_waited else run.headers.get(JOINED_HEADER)
 
-    is_resent = is_second_number(run.number)
+    is_resent = is_resent_id(run.number)
     is_repeated = is_redelivered(request) or is_resent
     inherits_id = bool(request.retries or request.replaced_task_nesting)
     return Message(
@@ -454,7 +454,7 @@ def _blocker_kind(run: Run, need: Need | None) -> BlockerKind:
         return BlockerKind.SHARED
     if need.kind == LOCK:
         return BlockerKind.KEY
-    return BlockerKind.OWN
+    return BlockerKind.OWN_PERMITS
 
 
 def _check_shared_holders(run: Run, blocker: Blocker, need: Need, oldest: Owner) -> Blocker:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from coord_celery.copies import is_redelivered
 from coord_celery.errors import SingletonConflict
-from coord_celery.messages import WindowHeader, number_of
+from coord_celery.messages import WindowHeader, message_id_of
 from coord_celery.reservations import windows
 from coord_celery.reservations.windows import Window, Windows
 from coord_celery.running.decide import Action, Outcome, fail, skip
@@ -57,8 +57,8 @@ def check_at_start(run: Run) -> Outcome | None:
         is_replaced = _is_replaced(run, header, stored)
         if is_replaced or stored.started > header.ticket:
             return stored
-        number = number_of(run.request) or ""
-        return replace(stored.without(run.task_id), started=header.ticket, started_id=run.task_id, started_number=number)
+        message_id = message_id_of(run.request) or ""
+        return replace(stored.without(run.task_id), started=header.ticket, started_id=run.task_id, started_number=message_id)
 
     stored = windows.update(run.task._coord_link, header.path, start)
     if is_replaced:
@@ -87,7 +87,7 @@ def _is_replaced(run: Run, header: WindowHeader, stored: Windows) -> bool:
     """Whether another message with this task id gives the result."""
     window = stored.find(run.task_id)
     if window is not None:
-        return window.replaces(header.ticket, number_of(run.request))
+        return window.replaces(header.ticket, message_id_of(run.request))
 
     has_started = stored.started_id == run.task_id
     if has_started and header.ticket < stored.started:
@@ -95,7 +95,7 @@ def _is_replaced(run: Run, header: WindowHeader, stored: Windows) -> bool:
     if run.request.retries:
         return False
     if has_started and header.ticket == stored.started:
-        return stored.started_number != number_of(run.request)
+        return stored.started_number != message_id_of(run.request)
     return _is_replaced_without_window(run, header, stored)
 
 

@@ -49,6 +49,7 @@ class Outcome:
     """What happens to a message."""
 
     action: Action
+    #: For RETURN, the result.  For REQUEUE, the error that has caused it.
     value: Any = None
     error: Exception | None = None
     #: For logs, events and the state WAITING: the lock or limit that is in the way.
@@ -130,7 +131,7 @@ class BlockerKind(Enum):
     #: The lock of a singleton task's key.
     KEY = auto()
     #: The permits of a limited task that has no `limits`.
-    OWN = auto()
+    OWN_PERMITS = auto()
     #: Any other limit, a rate or a pause.
     SHARED = auto()
 
@@ -153,7 +154,7 @@ class Blocker:
 
 def decide(options: GuardOptions, message: Message, blocker: Blocker) -> Outcome:
     """Return the outcome of a message that the cluster has refused."""
-    if blocker.reason == "copy" and blocker.kind is BlockerKind.OWN:
+    if blocker.reason == "copy" and blocker.kind is BlockerKind.OWN_PERMITS:
         return requeue(options, SingletonConflict(message.key, message.task_id, "the broker has delivered it twice"))
     if _is_copy(message, blocker):
         return Outcome(Action.WAIT_FOR_LOCK, path=blocker.path, other=message.task_id)

@@ -21,8 +21,8 @@ from coord_celery.messages import (
     Condition,
     TaskMessage,
     headers_of_copies,
-    is_second_number,
-    number_of,
+    is_resent_id,
+    message_id_of,
     publish_again,
     turn_keys,
 )
@@ -30,7 +30,7 @@ from coord_celery.paths import reservation_path
 from coord_celery.pool import arrival_order
 from coord_celery.pool.deferred_acks import is_unacknowledged
 from coord_celery.reservations import replies, windows
-from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_number
+from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_for_message
 from coord_celery.running import results
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
@@ -87,7 +87,7 @@ def pass_on(run: Run, outcome: Outcome) -> NoReturn:
 
 
 def _pass_on(run: Run, outcome: Outcome) -> Outcome:
-    """Give the message to the cluster or the broker, and return what has become of it."""
+    """Give the message to the cluster or the broker, and return what has become of it.  For WAIT, `admit` has parked it already."""
     if run.is_call:  # there is no message, so its caller gets the error
         return fail(outcome.value)
 
@@ -113,7 +113,7 @@ def _park_at_lock(run: Run, outcome: Outcome) -> Outcome:
         # Leave other queues before joining this one, or two copies of a message that swap queues could remove each other.
         for key in turn_keys(run.headers) - {outcome.path}:
             parking.unpark(run.task, key)
-        parking.park(run.task, outcome.path, timeout=outcome.timeout, joins=joined_id)
+        parking.park_at_lock(run.task, outcome.path, timeout=outcome.timeout, joins=joined_id)
     except errors.CoordError as error:
         error_class = SingletonConflict if isinstance(error, errors.RequestError) else CoordUnavailable
         return requeue(run.options, error_class(run.key, outcome.other, f"the task cannot wait in the cluster: {error}"))
@@ -149,27 +149,27 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
 
     `state`: None for a direct call, and if the process is exiting.
     """
-    is_redelivered = _will_be_redelivered(run, state)
-    is_finished = not (is_redelivered or run.outcome.comes_again)
+    will_be_redelivered = _will_be_redelivered(run, state)
+    is_finished = not (will_be_redelivered or run.outcome.comes_again)
     run.ended_with = run.token
 
-    number = _number_to_record(run) if is_finished else None
-    number_in_release = None
-    if run.lock in run.held:  # its release records the number, which saves a request
-        number_in_release = number
-        number = None
+    message_id = _message_id_to_record(run) if is_finished else None
+    id_in_release = None
+    if run.lock in run.held:  # its release records the id, which saves a request
+        id_in_release = message_id
+        message_id = None
 
     cooldown = _cooldown_after(run, state)
-    waits_for_release = _is_end_reported(run) or number_in_release is not None
+    waits_for_release = _is_end_reported(run) or id_in_release is not None
     try:
         abandon_reservation(run)  # only a run that never started still has a reservation
         if is_finished:
-            _prevent_copies(run, number)
+            _prevent_copies(run, message_id)
     finally:
-        release_locks(run, number_in_release, cooldown=cooldown, wait=waits_for_release)
+        release_locks(run, id_in_release, cooldown=cooldown, wait=waits_for_release)
         arrival_order.finish(run.request)
 
-    if not is_redelivered:
+    if not will_be_redelivered:
         acknowledge(run)
     if state is None or run.is_call:
         return
@@ -215,10 +215,10 @@ def withdraw_reservation(run: Run) -> None:
         return
 
     link = run.task._coord_link
-    if run.number is not None and is_second_number(run.number):
-        withdraw_number(link, reservation.path, run.number)
+    if run.number is not None and is_resent_id(run.number):
+        withdraw_for_message(link, reservation.path, run.number)
     elif Condition.from_headers(run.headers) is not None:  # a replaceable task
-        withdraw(link, reservation, number_of(run.request))
+        withdraw(link, reservation, message_id_of(run.request))
     else:
         withdraw(link, reservation)
 
@@ -228,9 +228,9 @@ def abandon_reservation(run: Run) -> None:
     reservation, run.reservation = run.reservation, None
     window, run.window = run.window, None
     if window is not None:
-        now_or_later(window.path, partial(windows.close, run.task._coord_link, window, run.task_id, number_of(run.request)))
+        now_or_later(window.path, partial(windows.close, run.task._coord_link, window, run.task_id, message_id_of(run.request)))
     if reservation is not None:
-        abandon(run.task._coord_link, reservation, run.number or number_of(run.request))
+        abandon(run.task._coord_link, reservation, run.number or message_id_of(run.request))
 
 
 def release_at_start(run: Run) -> None:
@@ -239,15 +239,17 @@ def release_at_start(run: Run) -> None:
         return
 
     # With `acks_late`, do not record the run yet: the message has to run again if this process dies.
-    number = None if run.task.acks_late else run.number
-    release_locks(run, number, cooldown=run.options._cooldown_s, only_own=True)
-    if number is not None:
+    message_id = None if run.task.acks_late else run.number
+    release_locks(run, message_id, cooldown=run.options._cooldown_s, only_own=True)
+    if message_id is not None:
         run.number = None
         run.parked_header = None
 
 
-def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, wait: bool = True, only_own: bool = False) -> None:
-    """Release what the run holds.  With its own lock, record that the message with this `number` has run.
+def release_locks(
+    run: Run, message_id: str | None = None, *, cooldown: float = 0, wait: bool = True, only_own: bool = False
+) -> None:
+    """Release what the run holds.  With its own lock, record that the message with this id has run.
 
     `wait`: until the cluster has confirmed the release.  Otherwise the client logs errors.
     """
@@ -264,7 +266,7 @@ def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, w
     if not kept:
         run.remove_fence()
     if released:
-        _send_release(run, released, number, cooldown=cooldown, wait=wait)
+        _send_release(run, released, message_id, cooldown=cooldown, wait=wait)
 
     # Forget the grants only now, so that an interrupted release can be repeated.
     run.held = kept
@@ -272,10 +274,10 @@ def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, w
         run.borrowed = []
 
 
-def _send_release(run: Run, parts: list[Part], number: str | None, *, cooldown: float, wait: bool) -> None:
+def _send_release(run: Run, parts: list[Part], message_id: str | None, *, cooldown: float, wait: bool) -> None:
     record = None
-    if number is not None:
-        record = (run_record_path(run.task, number), remembered_s(run.task, number))
+    if message_id is not None:
+        record = (run_record_path(run.task, message_id), remembered_s(run.task, message_id))
     try:
         Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, wait=wait)
     except errors.OutcomeUnknown as error:
@@ -292,10 +294,10 @@ def _place_in_limits(run: Run, part: Part) -> int:
     return 0
 
 
-def _number_to_record(run: Run) -> str | None:
-    """Return the number of the message if copies of it may come later."""
+def _message_id_to_record(run: Run) -> str | None:
+    """Return the id of the message if copies of it may come later."""
     if not run.has_started:  # the message was skipped or replaced, or is a copy itself
-        if is_second_number(run.number) or is_delivered_again(run.task):
+        if is_resent_id(run.number) or is_delivered_again(run.task):
             return run.number
         return None
 
@@ -305,33 +307,33 @@ def _number_to_record(run: Run) -> str | None:
         return None
     # The broker may have redelivered an `acks_late` task while it ran.  With a cooldown, such a copy would wait and then run, too.
     if run.options._cooldown_s or is_delivered_again(run.task):
-        return number_of(run.request)
+        return message_id_of(run.request)
     return None
 
 
-def _prevent_copies(run: Run, number: str | None) -> None:
+def _prevent_copies(run: Run, message_id: str | None) -> None:
     """Make sure that no copy of this message runs later.  While the lock is still held, no copy can run.
 
-    `number`: the message number to record; None if the release records it.
+    `message_id`: the id to record; None if the release records it.
     """
     has_waited = run.parked_header is not None
     may_be_parked = _may_be_parked(run)
     run.parked_header = None
-    if number is None and not may_be_parked:
+    if message_id is None and not may_be_parked:
         return
     # A run that has never contacted the cluster, for example because its key function failed, has nothing to undo but its turn.
     if run.connection is None and not has_waited:
         return
 
     try:
-        if number is not None:
-            record_run(run.task, run.task._coord_link.client(), number)
+        if message_id is not None:
+            record_run(run.task, run.task._coord_link.client(), message_id)
         if may_be_parked and not run.is_call:
             keys = turn_keys(run.headers) if has_waited else _keys_of_copies(run)
             for key in keys:
                 parking.unpark(run.task, key)
         if run.number == run.task_id:  # a second beat may have published a copy, and reserved the key again
-            withdraw_number(run.task._coord_link, reservation_path(run.task.name, run.key), run.task_id)
+            withdraw_for_message(run.task._coord_link, reservation_path(run.task.name, run.key), run.task_id)
     except errors.CoordError as error:
         logger.warning("task %s[%s] may run twice: %s", run.task.name, run.task_id, error)
 

@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from coord_celery.messages import Condition, number_of
+from coord_celery.messages import Condition, message_id_of
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.running import finish
 from coord_celery.running.decide import Action, Outcome
@@ -81,12 +81,12 @@ class RunState(Run):
         finish.end(self, state="")
 
     def release_lock(self, done_for: float | None = None, *, wait: bool = True) -> None:
-        number = self.number if done_for else None
-        finish.release_locks(self, number, wait=wait)
+        message_id = self.number if done_for else None
+        finish.release_locks(self, message_id, wait=wait)
 
     release_guard = release_lock
 
     def replaceable_number(self) -> str | None:
         if Condition.from_headers(self.headers) is None:
             return None
-        return number_of(self.request)
+        return message_id_of(self.request)

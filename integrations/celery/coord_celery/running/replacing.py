@@ -16,7 +16,7 @@ import time
 from dataclasses import replace
 
 from coord_celery.copies import is_redelivered
-from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, number_of
+from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, message_id_of
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.running.decide import Action, Outcome, skip
@@ -40,14 +40,14 @@ def check(run: Run) -> Outcome | None:
         return None
 
     current = Reservation(own.path, stored.version)
-    if newest.is_of(run.task_id, number_of(run.request)):  # the reservation has a new version, but is still this message's
+    if newest.is_of(run.task_id, message_id_of(run.request)):  # the reservation has a new version, but is still this message's
         run.reservation = current
         return None
     if _may_run_although_replaced(run, own, newest):
         run.is_replaced = own.version > 0
         return None
 
-    _give_turn(run, current, newest)
+    _let_newest_run(run, current, newest)
     return _drop_message(run, newest.task_id)
 
 
@@ -64,7 +64,7 @@ def _check_without_reservation(run: Run, condition: Condition) -> Outcome | None
     return _drop_message(run)
 
 
-def _give_turn(run: Run, reservation: Reservation, newest: QueuedTask) -> None:
+def _let_newest_run(run: Run, reservation: Reservation, newest: QueuedTask) -> None:
     """Give the turn to the newest call if it is sent and due, no call has the turn, and nothing runs."""
     if newest.turn or newest.instead_of:
         return
@@ -86,7 +86,7 @@ def check_at_start(run: Run) -> Outcome | None:
         if newest is None:
             return _drop_if_replaced(run)
 
-        if newest.is_of(run.task_id, number_of(run.request)):
+        if newest.is_of(run.task_id, message_id_of(run.request)):
             # No grant has deleted the reservation.  Do it here: a call that takes it over now would give it back if it fails.
             if not run.task._coord_link.client().value(own.path).delete(expected=stored.version):
                 continue

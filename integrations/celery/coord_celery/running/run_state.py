@@ -9,7 +9,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, ClassVar, Protocol, Self, TypeVar
 
-from coord_celery.copies import can_have_copies, message_lock_path, number_to_run
+from coord_celery.copies import can_have_copies, message_id_to_run, message_lock_path
 from coord_celery.definition.call_key import Keyed, PassedOn, arguments_for_key, as_received, key_of_call
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.needs import Demand, Use, demand_of
@@ -17,7 +17,7 @@ from coord_celery.definition.options import Call, GuardOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.link import AppLink, ProcessConnection
-from coord_celery.messages import ParkedHeader, Reservation, WindowHeader, number_of, queue_of
+from coord_celery.messages import ParkedHeader, Reservation, WindowHeader, message_id_of, queue_of
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.running.decide import RUN, Action, Outcome
@@ -136,7 +136,7 @@ class Run:
         run.parked_header = ParkedHeader.from_headers(run.headers)
         run.window = WindowHeader.from_headers(run.headers)
         if can_have_copies(task):
-            run.number = number_of(run.request)
+            run.number = message_id_of(run.request)
         return run
 
     def identify(self) -> None:
@@ -226,12 +226,12 @@ class Run:
 
     @property
     def checked_number(self) -> str | None:
-        """The number of the message, if it must not run when there is a record with that number."""
+        """The id of the message, if it must not run when there is a record with that id."""
         if self.number:
             return self.number
         if self.reservation is None:
             return None
-        return number_of(self.request)
+        return message_id_of(self.request)
 
     @property
     def takes_lock(self) -> bool:
@@ -246,10 +246,10 @@ class Run:
             return self.demand.needs[0].path
         if self.options._locks or not self.takes_lock:
             return self.options._gate_path(self.task.name, self.key)
-        number = self.number or number_of(self.request)
-        if not number:
-            number = parked_id(self.task_id, retries=0, replacements=0)
-        return message_lock_path(self.task, number)
+        message_id = self.number or message_id_of(self.request)
+        if not message_id:
+            message_id = parked_id(self.task_id, retries=0, replacements=0)
+        return message_lock_path(self.task, message_id)
 
     @property
     def token(self) -> int | None:
@@ -283,17 +283,17 @@ class Run:
         )
 
     def check_copies(self) -> Outcome | None:
-        """Return the outcome if a copy of the message has run.  If the task was sent again, go on with the second number."""
+        """Return the outcome if a copy of the message has run.  If the task was sent again, go on with the resent id."""
         checked_number = self.checked_number
         if checked_number is None:
             return None
 
-        number = number_to_run(self.task, self.task._coord_link.client(), checked_number)
-        if number is None:
+        message_id = message_id_to_run(self.task, self.task._coord_link.client(), checked_number)
+        if message_id is None:
             self.number = None  # the copy that ran has already recorded the message as done
             return Outcome(Action.DROP, reason="a copy of its message has run")
-        if number != checked_number:
-            self.number = number
+        if message_id != checked_number:
+            self.number = message_id
         return None
 
     def check(self) -> None:

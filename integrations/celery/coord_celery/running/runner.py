@@ -141,7 +141,7 @@ def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object])
     if task._coord_class.starts_before_call and not _needs_context(run):
         _start_run(run)
         if run.outcome.action not in (Action.RUN, Action.RETURN):
-            run.outcome.get()
+            run.outcome.get()  # raises `Ignore` or the error, so Celery does not call the body
 
 
 def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:

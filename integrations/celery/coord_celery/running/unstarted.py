@@ -14,7 +14,7 @@ from celery.utils.functional import maybe_list
 
 from coord_celery import revoked
 from coord_celery.cleanup import cleanup
-from coord_celery.messages import Reservation, WindowHeader, may_share_id, number_of, own_headers, turn_keys
+from coord_celery.messages import Reservation, WindowHeader, may_share_id, message_id_of, own_headers, turn_keys
 from coord_celery.pool import arrival_order
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon_reservation
@@ -43,9 +43,9 @@ def abandon(app: Celery, fields: dict[str, Any], state: str = states.FAILURE, er
 
     def release() -> None:
         if reservation is not None:
-            abandon_reservation(app.coord_link.client(), reservation, number_of(request))
+            abandon_reservation(app.coord_link.client(), reservation, message_id_of(request))
         if window is not None:
-            windows.close(app.coord_link, window, str(request.id), number_of(request))
+            windows.close(app.coord_link, window, str(request.id), message_id_of(request))
         for key in turns:
             app.coord_link.client().parking(parking_path(app)).unpark(key, piece_id(request))
         if is_forwarded:

@@ -5,6 +5,9 @@
     dispatcher      a thread of one worker's main process (`task_dispatcher.py`): sends that task to the broker again, with the
                     same task id
 
+A turn grants nothing.  The task asks for its needs again, and is parked again if others have taken them after `CLAIM_S`.  The
+tasks behind it wait for it only for its `grace_ms`, which is short unless its options promise an order.
+
 If a process dies between two steps, the broker has the message, or the cluster, or both.  If both have it, the task may be
 delivered twice.  The second copy is dropped (`copies.py`).
 
@@ -33,7 +36,7 @@ from coord_celery.messages import (
     JOINED_HEADER,
     LINE_HEADER,
     LOCAL_OPTIONS,
-    NUMBER_HEADER,
+    MESSAGE_ID_HEADER,
     PARKED_HEADER,
     PROJECT_HEADER,
     SPARE_HEADER,
@@ -41,11 +44,11 @@ from coord_celery.messages import (
     ParkedHeader,
     TaskMessage,
     expiry_of,
-    first_number,
     headers_of_copies,
     may_share_id,
-    new_number,
-    number_of,
+    message_id_of,
+    original_id,
+    random_id,
 )
 from coord_celery.paths import lot_path, parked_id, spare_id
 from coord_celery.signing import Keyring
@@ -58,7 +61,7 @@ from coord_core.protocol.parking import GRACE_MS_DEFAULT, GRACE_MS_MAX
 #: that holds it, and for a task that was sent back the reason.
 WAITING = "WAITING"
 
-#: For how many seconds the cluster reserves the locks and permits of a task whose turn it is.
+#: For how many seconds the cluster keeps the locks and permits free for a task whose turn it is.
 CLAIM_S = CLAIM_MS_DEFAULT / 1000
 
 #: The shortest and the longest timeout of a waiting task, in seconds.  After the longest, the task starts to wait anew.
@@ -121,7 +124,7 @@ def _wait(task: Task, demand: Demand, id: str, message: TaskMessage) -> Wait:
     return Wait(stored, claim_ms=round(1000 * CLAIM_S), grace_ms=demand.grace_ms, group=demand.group, done=done)
 
 
-def park(task: Task, lock: str, *, timeout: float | None, joins: str | None = None) -> None:
+def park_at_lock(task: Task, lock: str, *, timeout: float | None, joins: str | None = None) -> None:
     """Park the running task's message until one lock is free.  Raises `CoordError`.
 
     `joins`: the id of the task whose result this task will return.  Each joining task waits under a key of its own, so all of them
@@ -171,14 +174,14 @@ def unpark(task: Task, key: str) -> None:
 def piece_id(request: Any, message_id: str | None = None) -> str:
     """Return the id under which a message is parked.  Only copies of the same message have the same id."""
     headers = request.headers or {}
-    message_id = message_id or number_of(request)
+    message_id = message_id or message_id_of(request)
     is_parked_spare = SPARE_HEADER in headers and PARKED_HEADER in headers
     if is_parked_spare and not request.retries:
         return str(headers[SPARE_HEADER])
 
     first_message_id = None
     if message_id is not None and may_share_id(headers):
-        first_message_id = first_number(message_id)
+        first_message_id = original_id(message_id)
     return parked_id(str(request.id), request.retries, request.replaced_task_nesting, first_message_id)
 
 
@@ -214,11 +217,11 @@ def _message_of(task: Task) -> tuple[str, TaskMessage]:
     """Return the id under which the running task's message is parked, and the message."""
     request = task.request
     headers = headers_of_copies(request, held_long_s(task))
-    message_id = number_of(request)
+    message_id = message_id_of(request)
     # A redelivered message gets no new id, because it must wait under the same name as its original.
     if message_id is None and not is_redelivered(request):
-        message_id = new_number()
-        headers[NUMBER_HEADER] = message_id
+        message_id = random_id()
+        headers[MESSAGE_ID_HEADER] = message_id
         headers[GIVEN_ID_HEADER] = True
 
     message = TaskMessage.of_run(request, headers)
@@ -229,7 +232,7 @@ def _message_of(task: Task) -> tuple[str, TaskMessage]:
 
 def _encode_for_parking(task: Task, message: TaskMessage, key: str, id: str) -> bytes:
     """Add the headers of a parked task to the message, and return it as the cluster stores it."""
-    message_id = message.headers.get(NUMBER_HEADER) or new_number()
+    message_id = message.headers.get(MESSAGE_ID_HEADER) or random_id()
     message.headers[PARKED_HEADER] = ParkedHeader(message_id, key).header()
     message.headers[PROJECT_HEADER] = str(task._coord_link.settings.project)
     return encode_message(message.compressed(), Keyring.read(task.app), location_of(task.app, key, id))

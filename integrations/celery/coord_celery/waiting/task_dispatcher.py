@@ -2,7 +2,7 @@
 
 Every worker has one.  A lock ensures that one of them works; the others stand by.  It sends a task first and commits it to the
 cluster afterwards. If it dies in between, the next dispatcher sends the task again, and the second copy is dropped when it is about
-to run (`parking.py`).  If a task must not run, or the broker does not accept it, the dispatcher refuses it (`refused.py`).
+to run (`copies.py`).  If a task must not run, or the broker does not accept it, the dispatcher refuses it (`refused.py`).
 
 A dispatcher that cannot do its work gives way if another one stands by, and otherwise tries again (ADR 101).  It stands by again
 when it can connect to the broker.  So while the broker is down for all, the lock stays with the last one that has got it.
@@ -350,8 +350,7 @@ class TaskDispatcher:
     def _publish(self, message: TaskMessage, *, expired: bool) -> None:
         """Publish a task ahead of the other messages of its priority, if the broker supports that.
 
-        The locks and permits that the cluster has reserved for the task are idle until it starts.  An expired task has none, so it
-        does not go ahead.
+        The task's turn keeps its locks and permits idle for up to `CLAIM_S`.  An expired task has no turn, so it does not go ahead.
         """
         self._front.is_wanted = not expired
         priority = None if expired else self._raised_priority(message)

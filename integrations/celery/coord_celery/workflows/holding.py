@@ -20,7 +20,7 @@ from typing import Any
 
 from coord_celery.errors import LockLost
 from coord_celery.link import AppLink, PoolChildConnection, ProcessConnection
-from coord_celery.messages import new_number
+from coord_celery.messages import random_id
 from coord_celery.pool.shared_state import LeaseFence, boottime_ns
 from coord_celery.stamps import WorkflowRun
 from coord_celery.workflows import pending
@@ -72,7 +72,7 @@ class Holding:
         #: When the step is stopped unless its lease is extended, on the clock `boottime_ns`.  0: it has no lease.
         self.stop_at_ns = 0
         self._link, self._receipt, self._outer = link, receipt, current.holding
-        self._lease_name = new_number()
+        self._lease_name = random_id()
         self._published = 0
         self._own: Grant | None = None
         self._reading: Grant | None = None

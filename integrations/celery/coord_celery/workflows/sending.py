@@ -12,7 +12,7 @@ from celery import Celery
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from coord_celery.adapter.sending import Send
-from coord_celery.messages import new_number
+from coord_celery.messages import random_id
 from coord_celery.stamps import CHORD_UNLOCK, RECEIPT_STAMP, RUN_STAMP, STEP_STAMP, WorkflowRun, stamp_of_call, with_stamps
 from coord_celery.workflows import pending
 from coord_celery.workflows.holding import Holding, current
@@ -34,7 +34,7 @@ def send_step(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /, *mo
     elif app.coord_link.has_pool_processes and options.get("retries") and STEP_STAMP in options:
         number = options[STEP_STAMP]  # the retry of a killed step takes over its record
     else:
-        number = new_number()
+        number = random_id()
     # `chord_unlock` does not renew the lock: it would poll a chord with a lost member for ever, and so keep the lock for ever.
     receipt = _record_pending_step(app, run, number, _delay_s(app, options), parent, renews=name != CHORD_UNLOCK)
     stamps = {RUN_STAMP: stamp, STEP_STAMP: number, RECEIPT_STAMP: receipt}

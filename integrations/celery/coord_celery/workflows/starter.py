@@ -21,7 +21,7 @@ from celery.utils.functional import maybe_list
 from coord_celery.adapter.app import has_task
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable
-from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, new_number
+from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, random_id
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.running import finish
 from coord_celery.running.decide import Action, Outcome, requeue
@@ -234,12 +234,12 @@ def _take_lock(run: Run, path: str, hold_s: float, taken: list[Holding], *, time
 
     The starter's step is added to `taken` before the hand-off, so that the caller can release the lock after any exception.
     """
-    link, label, id = run.task._coord_link, run.task_id, new_number()
+    link, label, id = run.task._coord_link, run.task_id, random_id()
     client = Client(link.settings.cluster, label=label, detached=Detached(f"{pending.ROOT}/{id}"))
     try:
         grant = client.lock(path, label=label, after_parked=run.parked_header is None).acquire(timeout)
         if grant is not None:
-            taken.append(Holding(link, WorkflowRun(id, grant.session_id, grant.token, hold_s, path), label, new_number()))
+            taken.append(Holding(link, WorkflowRun(id, grant.session_id, grant.token, hold_s, path), label, random_id()))
             client.hand_off(hold_s)
     finally:
         with contextlib.suppress(errors.CoordError):

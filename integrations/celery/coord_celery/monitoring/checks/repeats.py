@@ -86,13 +86,13 @@ def _runs_of_one_message(record: TaskRecord) -> list[Delivery]:
     for (_, sent_at), deliveries in grouped(record.deliveries, attrgetter("retries", "sent")).items():
         if not sent_at and not any(delivery.redelivered for delivery in deliveries):
             continue  # these may be separate calls with the same id
-        runs = [delivery for delivery in deliveries if _has_run(delivery)]
+        runs = [delivery for delivery in deliveries if _is_known_to_have_run(delivery)]
         if len(runs) > len(most_runs):
             most_runs = runs
     return sorted(most_runs, key=attrgetter("first"))
 
 
-def _has_run(delivery: Delivery) -> bool:
+def _is_known_to_have_run(delivery: Delivery) -> bool:
     """Return whether a delivery is known to have called the task's body."""
     if not delivery.started or delivery.details.not_run:
         return False

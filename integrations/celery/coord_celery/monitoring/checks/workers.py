@@ -37,7 +37,7 @@ def check_long_tasks(namespace: Namespace) -> Iterator[Problem]:
     has never succeeded is then reported after `LATE_S`.
     """
     runs_by_kind = namespace.snapshot.runs_by_kind
-    missed_run_ids = _missed_run_ids(namespace)
+    missed_run_ids = _latest_missed_run_ids(namespace)
     stalled_messages = _count_stalled_messages(namespace)
 
     for worker in _workers_of(namespace):
@@ -67,7 +67,7 @@ def _workers_of(namespace: Namespace) -> list[WorkerInfo]:
     return [worker.info for worker in namespace.snapshot.workers if worker.info is not None]
 
 
-def _missed_run_ids(namespace: Namespace) -> set[str]:
+def _latest_missed_run_ids(namespace: Namespace) -> set[str]:
     """Return the task id of each missed entry's latest run, which `periodic.py` reports."""
     task_ids = set[str]()
     for states in namespace.entries.values():
