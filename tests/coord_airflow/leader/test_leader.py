@@ -87,11 +87,18 @@ def test_run_is_not_skipped_while_the_cluster_does_not_answer(
     nowhere = {"conn_type": "coord", "host": unused_address, "extra": {"timeout": "200ms"}}
     monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(nowhere))
     errors = []
+    execute = LeaderSensor.execute
 
-    def record_error(context):
-        errors.append(type(context["exception"]).__name__)
+    def record_error(sensor, context):
+        """In Airflow 3.1, `dag.test()` does not pass the error to `on_failure_callback`."""
+        try:
+            return execute(sensor, context)
+        except Exception as raised:
+            errors.append(type(raised).__name__)
+            raise
 
-    dag = nightly("outage", on_not_leader="skip", on_unavailable=policy, on_failure_callback=record_error, **SHORT_TIMEOUT)
+    monkeypatch.setattr(LeaderSensor, "execute", record_error)
+    dag = nightly("outage", on_not_leader="skip", on_unavailable=policy, **SHORT_TIMEOUT)
     assert run(dag).states["leads"] == "failed"
     assert errors == [error]
 
