@@ -35,6 +35,7 @@ class Reporter:
 
     def start(self) -> None:
         self._thread.start()
+        threading.Thread(target=self._detect_freezes, name="coord-freezes", daemon=True).start()
 
     def stop(self) -> None:
         """Store the last outcomes.  Call it before the session is closed."""
@@ -42,22 +43,27 @@ class Reporter:
         if self._thread.ident is not None:
             self._thread.join(STOP_S)
 
+    def _detect_freezes(self) -> None:
+        """Measure how late each tick is.  The reporting thread cannot, because it also waits for the cluster."""
+        last_tick_s = time.monotonic()
+        while not self._stopping.wait(TICK_S):
+            now_s = time.monotonic()
+            self._activity.woke(now_s - last_tick_s - TICK_S)
+            last_tick_s = now_s
+
     def _run(self) -> None:
-        asleep_s = time.monotonic()
         while not self._stopping.wait(TICK_S):
             try:
-                self._report(late_s=time.monotonic() - asleep_s - TICK_S)
+                self._report()
             except Exception:  # noqa: BLE001 - if this thread ended, operators would see an old state for ever
                 self._log.exception("the worker's activity is not stored for operators, trying again")
-            asleep_s = time.monotonic()
         deadline_s = time.monotonic() + STOP_S
         while self._batch and time.monotonic() < deadline_s:  # other workers may be writing the same shards
             self._try(self._batch.store)
             if self._is_failing:
                 return
 
-    def _report(self, *, late_s: float) -> None:
-        self._activity.woke(late_s)
+    def _report(self) -> None:
         self._membership.update(**self._activity.sample())
         if self._batch:
             self._try(self._pacer.store)
