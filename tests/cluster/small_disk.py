@@ -30,7 +30,7 @@ class SmallDisk:
 
     def fill(self) -> None:
         """Use up all free space."""
-        with (self.seen / "filler").open("wb", buffering=0) as file:
+        with (self.seen / "filler").open("ab", buffering=0) as file:
             try:
                 while file.write(bytes(4096)):
                     pass

@@ -56,8 +56,12 @@ def test_full_disk_is_reported_loses_nothing_and_recovers(nodes: Nodes, disks: d
             writer.wait_more()
             leader = nodes.wait_leader()
             name = leader if role == "leader" else nodes.rest(leader)[0]
-            disks[name].fill()
-            until(lambda: "has a full disk" in nodes.log(name), "the node saying that its disk is full")
+
+            def is_full():
+                disks[name].fill()  # Again and again: the node gives up its reserve, and could go on writing in that space.
+                return "has a full disk" in nodes.log(name)
+
+            until(is_full, "the node saying that its disk is full")
             writer.wait_more(50)
             disks[name].free()
         until(lambda: has_caught_up(nodes, name), "the node being as good as before")
