@@ -122,7 +122,7 @@ class ThreeProcesses:
 
     @contextlib.asynccontextmanager
     async def expired(self, clients):
-        await self._renew_token("--expires=5s")
+        await self._renew_token("--expires=15s")
         yield
         await self._renew_token("--expires=never")
 

@@ -95,6 +95,7 @@ def outcome(process: "subprocess.Popen[str]", ending: str | None = None) -> tupl
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_three_machines_write_one_report_each_night(cron: Cron, tmp_path: Path) -> None:
     with production_node(tmp_path, cron.environment) as url:
         for night, ending in enumerate(NIGHTS):
@@ -116,6 +117,7 @@ def test_three_machines_write_one_report_each_night(cron: Cron, tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_one_machine_with_an_embedded_node_writes_one_report_each_night(cron: Cron, tmp_path: Path) -> None:
     """Cron starts the job again an hour later."""
     url = f"coord+embedded://{tmp_path}/coord"

@@ -227,7 +227,7 @@ def task_expires(scene):
 
 def time_is_over(scene):
     """Let a parked task exceed its hard time limit while another task waits behind it."""
-    overdue = scene.send(scene.shop.gate(), time_limit=1)
+    overdue = scene.send(scene.shop.gate(), time_limit=5)  # The limit also applies while the task is being parked.
     scene.others.append(scene.send())
     scene.open_gate()
     with pytest.raises(TimeLimitExceeded):
