@@ -15,9 +15,16 @@ def fill_the_pool(shop, batch):
     results = [shop.task("guarded").delay(f"{batch}{number}", gate) for number in range(PROCESSES)]
     for result in results:
         shop.run_of(result.id)
+
+    def task_locks():
+        return [row for row in shop.client.list_locks("/", kinds=("lock",)).rows if batch in row.path]
+
+    assert len(task_locks()) == PROCESSES
     shop.open_gate(gate)
     for result in results:
         result.get(timeout=60)
+    # A result is stored under the lock, and a process is not idle before its release is answered.
+    until(lambda: not task_locks(), "the locks are released")
 
 
 @pytest.mark.slow
