@@ -94,7 +94,7 @@ class TopicPosition(ParamType["From"]):
         text = str(value)
         if text in ("earliest", "latest"):
             return text
-        if text.isdigit():
+        if text.isdecimal():
             return int(text)
         try:
             return timedelta(seconds=parse_duration(text))

@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 from coord_celery import messages
 from coord_celery.connections import producer_for
-from coord_celery.messages import Condition, ParkedHeader, Reservation
+from coord_celery.messages import Condition, ParkedHeader, Reservation, WindowHeader
 from kombu import Queue
 
 
@@ -72,3 +72,10 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
 def test_values_of_headers_stay_as_released(name: str, value: Any, text: str) -> None:
     assert value.header() == text
     assert type(value).from_headers({name: text}) == value
+
+
+@pytest.mark.parametrize("number", ["", "x", "-1", "1.5", "²", "①"])
+def test_header_with_an_invalid_number_counts_as_missing(number):
+    assert Reservation.from_headers({"coord_reservation": f"{number} /a"}) is None
+    assert Condition.from_headers({"coord_while_reserved": f"replaceable {number}"}) is None
+    assert WindowHeader.from_headers({"coord_window": f"{number} /a"}) is None

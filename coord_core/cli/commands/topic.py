@@ -40,7 +40,7 @@ class Size(ParamType[int]):
         text = str(value).strip().lower()
         digits = text.rstrip("abcdefghijklmnopqrstuvwxyz ")
         unit = text[len(digits) :].strip()
-        if not digits.isdigit() or unit not in _SIZES:
+        if not digits.isdecimal() or unit not in _SIZES:
             self.fail(f"{value!r} is not a size; write, for example, 4096, 500M or 10GiB", param, ctx)
         return int(digits) * _SIZES[unit]
 

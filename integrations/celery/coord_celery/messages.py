@@ -213,7 +213,7 @@ class Reservation:
     @classmethod
     def from_headers(cls, headers: Any) -> "Reservation | None":
         version, _, path = _text_header(headers, RESERVATION_HEADER).partition(" ")
-        if not version.isdigit() or not path:
+        if not version.isdecimal() or not path:
             return None
         return cls(path, int(version))
 
@@ -232,7 +232,7 @@ class Condition:
     @classmethod
     def from_headers(cls, headers: Any) -> "Condition | None":
         kind, _, until = _text_header(headers, CONDITION_HEADER).partition(" ")
-        if kind != "replaceable" or not until.isdigit():
+        if kind != "replaceable" or not until.isdecimal():
             return None
         return cls(int(until))
 
@@ -254,7 +254,7 @@ class WindowHeader:
     @classmethod
     def from_headers(cls, headers: Any) -> "WindowHeader | None":
         ticket, _, path = _text_header(headers, WINDOW_HEADER).partition(" ")
-        if not ticket.isdigit() or not path:
+        if not ticket.isdecimal() or not path:
             return None
         return cls(path, int(ticket))
 
@@ -674,7 +674,7 @@ def _expiration_s(properties: dict[str, Any], headers: dict[str, Any]) -> float 
     expirations = [properties.get("expiration")]
     expirations += [death.get("original-expiration") for death in deaths]
     milliseconds = next((str(expiration) for expiration in expirations if expiration is not None), "")
-    if not milliseconds.isdigit():
+    if not milliseconds.isdecimal():
         return None
     # Add half a millisecond, because kombu rounds down when it converts the seconds back to milliseconds.
     return (int(milliseconds) + 0.5) / 1000

@@ -75,3 +75,8 @@ def test_invalid_topic_position_is_a_usage_error(cluster: Dev) -> None:
     assert "is not a position" in found.stderr
     assert topic(cluster, "create", "/t", "--max-bytes", "lots").returncode == Exit.USAGE
     assert topic(cluster, "read", "/cli", "--group", "g").returncode == Exit.USAGE
+
+
+def test_superscript_is_no_position_and_no_size(cluster):
+    assert "is not a position" in topic(cluster, "read", "/cli", "--from", "10²").stderr
+    assert "is not a size" in topic(cluster, "create", "/t", "--max-bytes", "1024²").stderr

@@ -30,7 +30,7 @@ def states_of(ti: Any, task_ids: Collection[str], *, index: int | None = None, r
         task_id, _, number = name.rpartition("_")  # Airflow appends the map index to the name.
         if name in task_ids:
             states[name, -1] = state
-        elif task_id in task_ids and number.isdigit() and (which or name not in ti.task.dag.task_dict):
+        elif task_id in task_ids and number.isdecimal() and (which or name not in ti.task.dag.task_dict):
             states[task_id, int(number)] = state
     return states
 
