@@ -103,23 +103,28 @@ def test_small_tenant_is_served_beside_a_backlog_at_a_shared_rate_with_weights_a
 
 
 def test_task_with_three_limits_that_are_always_busy_gets_its_turn(shop):
-    for _ in range(400):
+    """The limits are locks, so the task waits for earlier calls.  The backlog of later calls must not keep it out."""
+    for number in range(400):
         for name in "abc":
             shop.app.tasks[name].delay()
-    until(lambda: shop.waiting() > 900, "the limits have backlogs", timeout_s=300)
-    began, waits = time.monotonic(), []
-    for number in range(8):
-        if number in (4, 6):
-            kill(shop, worker=number == 6)
-        before, sent = len(starts(shop, task="abc")), time.monotonic()
-        shop.app.tasks["abc"].delay()
-        until(lambda before=before: len(starts(shop, task="abc")) > before, "the task starts", timeout_s=300, poll_s=0.5)
-        waits.append(starts(shop, task="abc")[before]["at"] - sent)
-        time.sleep(1)
+        if number in range(10, 90, 10):
+            shop.app.tasks["abc"].delay()
+
+    def wait_for_starts(count):
+        def have_started():
+            return len({run["task_id"] for run in starts(shop, task="abc")}) >= count
+
+        until(have_started, f"{count} calls of the task start", timeout_s=300, poll_s=0.5)
+
+    wait_for_starts(4)
+    kill(shop, worker=False)
+    wait_for_starts(6)
+    kill(shop, worker=True)
+    wait_for_starts(8)
+
     runs = starts(shop)
     assert max(Counter(run["task"] for run in runs).values()) < 400, "it has not waited for the backlogs"
     for name in "abc":
         ids = {run["task_id"] for run in runs if name in run["task"]}
         assert_within_limit([run for run in shop.runs() if run.task_id in ids], 1)
-    per_s = sum(run["at"] > began for run in runs) / (time.monotonic() - began)
-    print(f"\n{per_s:.1f} starts a second; the task with three limits waits {', '.join(f'{each:.1f}' for each in waits)} s")
+    print(f"\nstarts so far: {dict(Counter(run['task'] for run in runs))}")

@@ -238,6 +238,21 @@ def test_task_with_three_limits_that_are_always_busy_starts(make, run_ms: int) -
     assert task.turns == 1
 
 
+@pytest.mark.parametrize("run_ms", [300, 7_000, 100_000])
+def test_task_with_three_locks_waits_for_earlier_tasks_but_not_for_the_later_backlog(run_ms):
+    world, route = World(*map(lock, "abc")), Route(workers=16)
+
+    def send_to_each_lock(count):
+        for name in "abc" * count:
+            world.send(route, name, world.random.randint(run_ms // 2, run_ms))
+
+    send_to_each_lock(10)
+    task = world.send(route, "a b c")
+    send_to_each_lock(60)
+    world.run(22 * run_ms, until=lambda: task.end)
+    assert 5 * run_ms <= task.waited_ms < 22 * run_ms
+
+
 @pytest.mark.parametrize("shared", [limit("shared", 10), rate("shared", 50, 10)], ids=["limit", "rate"])
 def test_heavy_task_starts_among_light_ones(shared: Need) -> None:
     world, light, heavy = World(shared), Route("light", workers=16), Route("heavy")
