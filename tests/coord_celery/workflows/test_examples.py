@@ -312,6 +312,7 @@ def test_redelivered_starter_task_is_not_skipped_if_its_first_delivery_holds_the
     with monkeypatch.context() as patch:  # its process dies before it publishes the step
         patch.setattr(starter, "_publish", Mock(side_effect=SystemExit))
         patch.setattr(pending, "remove", unavailable)
+        patch.setattr(pending, "in_background", Mock())  # a dead process does not release the lock later
         with pytest.raises(SystemExit):
             bench.handle()
     bench.deliver(message, redelivered=True)
