@@ -22,16 +22,22 @@ def states_of(ti: Any, task_ids: Collection[str], *, index: int | None = None, r
     """Return the states of tasks in the run of `ti`, or in another run: of all their instances, or of those with one index."""
     if not task_ids:
         return {}  # Given an empty list, Airflow would return the states of all tasks.
-    run_id, which = run_id or ti.run_id, sorted(task_ids) if len(task_ids) <= _TASK_IDS_MAX else None
+    run_id = run_id or ti.run_id
+    asks_for_all = len(task_ids) > _TASK_IDS_MAX
+    requested_ids = None if asks_for_all else sorted(task_ids)
+    states_by_run = ti.get_task_states(dag_id=ti.dag_id, run_ids=[run_id], task_ids=requested_ids, map_index=index)
+
     states: States = {}
-    for name, state in (
-        ti.get_task_states(dag_id=ti.dag_id, run_ids=[run_id], task_ids=which, map_index=index).get(run_id, {}).items()
-    ):
-        task_id, _, number = name.rpartition("_")  # Airflow appends the map index to the name.
+    for name, state in states_by_run.get(run_id, {}).items():
         if name in task_ids:
             states[name, -1] = state
-        elif task_id in task_ids and number.isdecimal() and (which or name not in ti.task.dag.task_dict):
-            states[task_id, int(number)] = state
+            continue
+        task_id, _, map_index = name.rpartition("_")  # Airflow appends the map index to the name.
+        if task_id not in task_ids or not map_index.isdecimal():
+            continue
+        if asks_for_all and name in ti.task.dag.task_dict:
+            continue  # It is another task, whose id ends with a number.
+        states[task_id, int(map_index)] = state
     return states
 
 
