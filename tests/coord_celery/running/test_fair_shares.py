@@ -79,7 +79,7 @@ def test_small_tenant_is_served_beside_a_backlog_at_a_shared_rate_with_weights_a
     TOKENS.pause(PAUSE_S, app=shop.app)
     paused = time.monotonic()
     call_until_it_starts(shop, "small")
-    time.sleep(3)
+    until(lambda: starts(shop)[-1]["at"] > asked + PAUSE_S + 3, "tasks go on after the pause", poll_s=0.5)
 
     runs = starts(shop)
     assert shop.waiting() > BACKLOG / 2, "the small tenant has not waited for the backlog"
