@@ -296,9 +296,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         headers = {**(options.get("headers") or {}), **own}
         task_id = task_id_at(self._settings.schedule, entry.name, due)
         if not self._broker.deduplicates:
-            headers[MESSAGE_ID_HEADER] = (
-                task_id  # With this header, workers can drop the second copy of a singleton or limited task.
-            )
+            # With this header, workers can drop the second copy of a singleton or limited task.
+            headers[MESSAGE_ID_HEADER] = task_id
         options |= {"headers": headers, "task_id": task_id, **self._broker.options}
         # Unwrap the schedule, because monitoring tools read it.
         plain = entry.schedule.schedule if isinstance(entry.schedule, Bounded) else entry.schedule

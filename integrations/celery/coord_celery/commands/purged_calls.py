@@ -108,14 +108,14 @@ class Purger:
             raise faults[0]
 
     def _free_key(self, call: WaitingCall, request: Context) -> None:
-        number = message_id_of(request)
+        message_id = message_id_of(request)
         if reservation := Reservation.from_headers(request.headers):
-            abandon_reservation(self._client, reservation, number)
+            abandon_reservation(self._client, reservation, message_id)
         if window := WindowHeader.from_headers(request.headers):
-            windows.close(self._app.coord_link, window, request.id, number)
+            windows.close(self._app.coord_link, window, request.id, message_id)
         # A dispatcher that was killed may have sent the turn.  With this record, workers drop it like a copy.
         if call.has_turn and call.task in self._app.tasks:
-            self._client.value(run_record_path(self._app.tasks[call.task], str(number))).set(b"", ttl=SENT_AGAIN_S)
+            self._client.value(run_record_path(self._app.tasks[call.task], str(message_id))).set(b"", ttl=SENT_AGAIN_S)
 
     def _end(self, call: WaitingCall, request: Context, holders: Holders) -> bool:
         """Return False if the call has no result of its own: it is a spare, or another message has its task id."""
