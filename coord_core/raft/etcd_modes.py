@@ -43,6 +43,8 @@ class EtcdModes:
     #: heartbeat, which saves two messages per follower and batch.  Followers then apply entries up to a heartbeat later, but no
     #: client waits for that.
     announce_commits: bool = False
+    #: Send an unanswered probe again with its entries, after each answer to a heartbeat.  Off: it is repeated without entries.
+    repeats_whole_probes: bool = False
     #: Return further Persists while earlier ones are under way.  Off: only one Persist is under way at a time, and new entries wait
     #: for the next Persist.
     async_storage_writes: bool = False

@@ -1,6 +1,6 @@
 """The progress of one follower as its leader knows it, and how fast the leader may send to it.
 
-    PROBE       the matching index is not known: one Append at a time, the next after its answer or after a heartbeat's
+    PROBE       the matching index is not known: one Append with entries, and only empty ones until the follower answers one
     REPLICATE   it is known: the leader sends Appends without waiting for answers, within a window of counts and bytes
     SNAPSHOT    the needed entries are compacted: nothing is sent until the driver reports, or the follower acknowledges more
 
@@ -70,8 +70,8 @@ class ReplicationProgress:
     #: Highest index known to equal the leader's log (Raft, figure 2).  Only rises within a term.
     match: LogIndex = NO_INDEX
     state: ProgressState = ProgressState.PROBE
-    #: Whether sending is paused.  PROBE: an Append is unanswered.  REPLICATE: the window is full.  Any response clears it, a
-    #: heartbeat's too.
+    #: Whether sending is paused.  PROBE: an Append is unanswered.  REPLICATE: the window is full.  The answer to a
+    #: heartbeat still lets one empty Append through.
     paused: bool = False
     #: SNAPSHOT: the index of the snapshot offered; else 0.
     pending_snapshot: LogIndex = NO_INDEX

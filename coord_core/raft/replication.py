@@ -41,7 +41,9 @@ def broadcast_append(state: State) -> None:
             send_append(state, peer, progress)
 
 
-def send_append(state: State, to: NodeId, progress: ReplicationProgress, *, even_if_empty: bool = True) -> bool:
+def send_append(
+    state: State, to: NodeId, progress: ReplicationProgress, *, even_if_empty: bool = True, with_entries: bool = True
+) -> bool:
     """Send a follower its next entries, or a snapshot if they are compacted.  Return whether anything was sent."""
     if progress.is_paused:
         return False
@@ -52,7 +54,8 @@ def send_append(state: State, to: NodeId, progress: ReplicationProgress, *, even
         return _send_snapshot(state, to, progress)
     entries: tuple[Entry, ...] = ()
     # With a full window, send only an empty Append: its answer shows whether the others were lost.
-    if progress.next <= log.last_index and not (progress.state is ProgressState.REPLICATE and progress.inflight.is_full):
+    is_window_full = progress.state is ProgressState.REPLICATE and progress.inflight.is_full
+    if with_entries and not is_window_full and progress.next <= log.last_index:
         high = log.limit(progress.next, log.last_index + 1, state.config.max_append_bytes)
         entries = log.slice(progress.next, high)
     if not entries and not even_if_empty:
@@ -181,10 +184,15 @@ def _on_rejection(state: State, message: AppendReply, progress: ReplicationProgr
 def on_heartbeat_reply(state: State, message: HeartbeatReply, progress: ReplicationProgress) -> None:
     """On a leader: a follower has answered a heartbeat."""
     progress.recent_active, progress.unreachable = True, False
+    is_probe_unanswered = progress.state is ProgressState.PROBE and progress.paused
     progress.paused = False
-    # The follower may lack entries.  If nothing was lost, this costs an empty Append.  Otherwise the answer restarts the
-    # replication.
-    if progress.match < state.log.last_index or progress.state is ProgressState.PROBE:
+    if is_probe_unanswered and not state.config.etcd.repeats_whole_probes:
+        # The probe may be lost, or its answer may wait for the follower's disk.  An empty Append finds that out (ADR 116).
+        send_append(state, message.sender, progress, with_entries=False)
+        progress.paused = True
+    elif progress.match < state.log.last_index or progress.state is ProgressState.PROBE:
+        # The follower may lack entries.  If nothing was lost, this costs an empty Append.  Otherwise the answer restarts the
+        # replication.
         send_append(state, message.sender, progress)
     if message.context:
         state.reads.answer(message.sender, message.context, state.configuration)

@@ -1,5 +1,7 @@
 """How much the leader sends ahead, and which proposals it refuses: every queue is bounded."""
 
+from collections import Counter
+
 import pytest
 
 from coord_core.errors import InvalidConfig
@@ -121,6 +123,45 @@ def test_probing_leader_sends_one_append_per_heartbeat():
         cluster.pump(1)
         assert len(sent(cluster, 2)) == 1
         cluster.lose()
+
+
+@pytest.mark.parametrize("new_leader", [False, True])
+@pytest.mark.parametrize("seed", range(10))
+def test_returning_follower_with_a_slow_disk_gets_its_backlog_once(seed, new_leader):
+    """It answers heartbeats before its disk has the entries.  A copy for each answer would stall a busy leader."""
+    cluster = Cluster(3, seed=seed)
+    leader = cluster.elect(1)
+    cluster.crash(3)
+    leader.unreachable(NodeId(3))
+    cluster.propose(1, *[b"missed"] * 20)
+    cluster.settle()
+    if new_leader:
+        cluster.restart(1)
+        leader = cluster.elect(2)
+
+    copies = Counter()
+
+    def count_copies(message):
+        if isinstance(message, Append) and message.to == 3:
+            copies.update(entry.index for entry in message.entries)
+
+    cluster.watchers.append(count_copies)
+    cluster.restart(3)
+    cluster.slow_disks.add(3)
+    for step in range(1, 100):
+        event = cluster.rng.choice(["read", "write", "tick"])
+        if event == "read":
+            leader.read_index(step)
+        elif event == "write":
+            leader.propose([b"new"])
+        else:
+            leader.tick()
+        if step % 20 == 0:
+            cluster.sync(3)
+        cluster.settle()
+
+    assert cluster[3].last_index == leader.last_index
+    assert set(copies.values()) == {1}
 
 
 def test_proposals_are_refused_when_too_much_waits_to_be_committed():
