@@ -149,7 +149,7 @@ class ReplicationProgress:
                 return False
             self.next = LogIndex(self.match + 1)
         else:
-            # While probing, the leader has only one Append outstanding, so a rejection of any other Append is stale.
+            # While probing, all outstanding Appends start at the same index, so a rejection of any other Append is stale.
             if self.next - 1 != prev_index:
                 return False
             self.next = LogIndex(max(min(prev_index, guess + 1), self.match + 1))

@@ -142,7 +142,7 @@ def on_append_reply(state: State, message: AppendReply, progress: ReplicationPro
     if message.rejected:
         _on_rejection(state, message, progress)
         return
-    if message.index == NO_INDEX and state.log.snapshot.index > NO_INDEX:
+    if message.index == NO_INDEX and state.log.first_index > 1:
         # Ignore this reply: it accepts no entries.  It only answers a message that this node sent in an earlier term, before its
         # current leadership.
         return

@@ -436,6 +436,8 @@ class Membership:
                 return
 
     def _has_caught_up(self, learner: PeerProgress) -> bool:
+        if learner.match < learner.node_id:
+            return False  # it lacks the entry that added it, so it may be unable to store any
         is_near = learner.match + PROMOTION_LAG_MAX >= self._raft.last_index
         return is_near and learner.recent_active and learner.state is ProgressState.REPLICATE
 

@@ -12,7 +12,7 @@ from coord_core.raft.messages import Append, Heartbeat
 from coord_core.raft.progress import ProgressState
 from coord_core.raft.refusals import NotLeaderError, ProposalBusy
 from coord_core.types import NodeId
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import Cluster, Disk, bootstrap_snapshot
 
 
 def sent(cluster: Cluster, to: int) -> list[Append]:
@@ -162,6 +162,20 @@ def test_returning_follower_with_a_slow_disk_gets_its_backlog_once(seed, new_lea
 
     assert cluster[3].last_index == leader.last_index
     assert set(copies.values()) == {1}
+
+
+@pytest.mark.parametrize("start_index", [0, 1])
+def test_follower_without_entries_catches_up_after_its_probes_were_lost(start_index):
+    """Its answer to an empty probe accepts no entry.  The leader has a snapshot, but still has its whole log."""
+    cluster = Cluster(3)
+    for node_id in (1, 2, 3):
+        cluster.add(node_id, Disk(bootstrap_snapshot([1, 2, 3], index=start_index, term=start_index)))
+    cluster.losses.append(lambda m: isinstance(m, Append) and m.to == 3)
+    cluster.elect(1)
+    cluster.tick(3)
+    cluster.heal()
+    cluster.tick(3)
+    assert cluster.logs()[3] == cluster.logs()[1]
 
 
 def test_proposals_are_refused_when_too_much_waits_to_be_committed():

@@ -41,6 +41,23 @@ def test_joining_node_is_a_learner_until_it_has_the_log():
     assert added_at == member.node_id, "an id is the index of the entry that added it, so it is never used twice"
 
 
+def test_joining_node_that_only_answers_empty_appends_stays_a_learner():
+    """A node with a full disk does that.  The log is short, so the node lacks only a few entries."""
+    nodes = GrowingCluster()
+    leader = nodes.elect()
+    founders = set(nodes.voters())
+    nodes.passes = lambda message: message.to in founders or type(message) is not Append or not message.entries
+    nodes.replicas[leader].join(new_node_identity("n4"))
+    nodes.wait(lambda: nodes.member("n4") is not None)
+    member = nodes.member("n4")
+    nodes.boot_as(member)
+    nodes.advance(40 * TICK_MS)
+    assert member.node_id not in nodes.voters()
+
+    nodes.passes = lambda message: True
+    nodes.wait(lambda: member.node_id in nodes.voters())
+
+
 def test_joining_node_installs_a_snapshot_from_before_its_join():
     """That snapshot's configuration lacks the node, but the node needs it to catch up."""
     nodes = GrowingCluster(snapshots=SMALL_SNAPSHOTS)
