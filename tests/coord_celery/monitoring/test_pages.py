@@ -244,6 +244,17 @@ def test_console_shows_the_waiting_tasks_of_one_app_even_if_another_app_has_no_w
     assert console.get("/work").text.count("1 of 1 no worker") == 1
 
 
+def test_worker_that_is_taking_over_the_waiting_tasks_is_not_reported_as_missing(stage, console):
+    """In a deploy, the next dispatcher has the lock a moment before it consumes the parking lot."""
+    stage.worker(dispatches=False)
+    stage.hold("", app_path("shop", "porter"))
+    stage.hold("first")
+    stage.park("second", "third")
+    first = console.get("/").text
+    assert "no worker" not in first
+    assert "2 tasks wait" in first
+
+
 @in_one_namespace
 def test_revoked_task_at_the_front_of_the_queue_is_not_counted_as_waiting(stage, console):
     stage.park("revoked", "second")

@@ -350,6 +350,10 @@ async def _read_waiting_tasks(client: AsyncClient, path: str, snapshot: Snapshot
         remaining -= quota
 
     has_dispatcher = status.consumer is not None
+    if queues and not has_dispatcher:
+        # A worker that takes over has the dispatcher's lock a moment before it consumes.
+        has_dispatcher = await client.lock(path.removesuffix("/waiting") + "/porter").locked()
+
     for start in range(0, len(quotas), _CONCURRENT_MAX):
         batch = quotas[start : start + _CONCURRENT_MAX]
         reads = [_read_queue(client, lot, queue, snapshot, quota=quota, has_dispatcher=has_dispatcher) for queue, quota in batch]
