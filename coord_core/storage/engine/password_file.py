@@ -48,6 +48,9 @@ class PasswordFile:
     def _reload_password(self) -> None:
         try:
             rest, password = _split_off_password(self._read_url())
+            if rest != self._rest:
+                # If the file was rewritten during the read, the text can be a mix of the old and the new URL.
+                rest, password = _split_off_password(self._read_url())
         except InvalidConfig as error:
             self._warn(error.message)
             return

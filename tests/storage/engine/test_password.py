@@ -74,6 +74,14 @@ def test_url_change_other_than_the_password_is_ignored(
     assert (passwords.password(), passwords.is_followed) == ("s3cret", True)
 
 
+def test_file_that_is_rewritten_during_a_read_is_still_followed(tmp_path: Path) -> None:
+    """That read gets the old text, and then the end of the longer new one."""
+    (file := tmp_path / "engine").touch()
+    texts = iter([URL + NEW[len(URL) :], NEW])
+    passwords = PasswordFile(file, URL, lambda: next(texts))
+    assert (passwords.password(), passwords.is_followed) == ("s3cret", True)
+
+
 def test_a_read_that_hangs_does_not_stop_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(password_file, "READ_S", 0.01)
     (file := tmp_path / "engine").touch()
