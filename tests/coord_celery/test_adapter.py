@@ -34,9 +34,12 @@ ADAPTER = {name: tree for name, tree in TREES.items() if name.startswith("adapte
 OTHERS = {name: tree for name, tree in TREES.items() if name not in ADAPTER}
 
 LISTED = (*releases.OF_WORKERS, *releases.OF_WORKERS_WITH_REDIS, *releases.OF_BEATS_WITH_REDIS, *releases.OF_TESTS)
+LISTED += releases.OF_REDELIVERY
 
 #: The private methods that the adapter calls or overrides, and their parameters.
 METHODS = {
+    "Channel._get_message_priority": "(self, message, reverse=False)",
+    "Channel._q_for_pri": "(self, queue, pri)",
     "Channel._put": "(self, queue, message, **kwargs)",
     "Channel._put_fanout": "(self, exchange, message, routing_key, **kwargs)",
     "Channel.conn_or_acquire": "(self, client=None)",
@@ -47,7 +50,6 @@ METHODS_OF_5_7 = {
     "Channel._brpop_read": "(self, **options)",
     "Channel._brpop_start": "(self, timeout=None)",
     "Channel._flush_brpop_reauth": "(self)",
-    "Channel._q_for_pri": "(self, queue, pri)",
     "MultiChannelPoller.maybe_restore_messages": "(self)",
     "Transport._deliver": "(self, message, queue)",
 }

@@ -9,6 +9,7 @@ from coord_celery.adapter.sending import wrap_send_task
 from coord_celery.bootsteps import CoordStep, CoordThreadsStep
 from coord_celery.events.bootsteps import DispatcherStep, EventsStep, HandlersStep
 from coord_celery.link import AppLink
+from coord_celery.redelivery.bootsteps import LeaseStep, RenewerStep
 from coord_celery.redis_restart import RedisRestartStep
 from coord_celery.reports.activity import ActivityStep
 from coord_celery.revoked import record_sent
@@ -29,8 +30,9 @@ def init_app(app: Celery) -> Celery:
     """
     if not hasattr(app, "coord_link"):
         app.coord_link = AppLink(app)
+        app.coord_renewer = None
         app.steps["worker"].update((CoordStep, CoordThreadsStep, EventsStep, HandlersStep))
-        app.steps["consumer"].update((ActivityStep, DispatcherStep, RedisRestartStep, SafeRedisStep))
+        app.steps["consumer"].update((ActivityStep, DispatcherStep, LeaseStep, RedisRestartStep, RenewerStep, SafeRedisStep))
         app.events.dispatcher_cls = "coord_celery.events.dispatcher:Dispatcher"
         wrap_send_task(app, callbacks.send_task)
         wrap_sent_commands(app, record_sent)

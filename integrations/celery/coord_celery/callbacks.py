@@ -102,6 +102,16 @@ def prepare(
 
 
 def on_received(request: Any) -> bool:
+    try:
+        return _prepare_request(request)
+    finally:
+        # This comes after the time of receipt is set: `copies.py` must see each late renewal of the lease that has the message.
+        if (renewer := getattr(request.app, "coord_renewer", None)) is not None:
+            renewer.on_received(request)
+
+
+def _prepare_request(request: Any) -> bool:
+    """Return whether the request is that of a guarded task or of a step."""
     task = request.task
     is_guarded, is_step = isinstance(task, GuardedTask), steps.is_step(task.app, request.request_dict)
     if not is_guarded and PARKED_HEADER in request.request_dict and hasattr(task.app, "coord_link"):

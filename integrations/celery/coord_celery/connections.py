@@ -82,6 +82,17 @@ def opened(connection: Connection) -> Iterator[Connection]:
     close(connection)
 
 
+@contextmanager
+def second_to(first: Connection) -> Iterator[Connection]:
+    """Keep a second connection open in this context, to the same one of the broker's URLs.  Raises the errors of the broker."""
+    connection = _with_timeouts(first.clone(), TIMEOUT_S)
+    try:
+        connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
+        yield connection
+    finally:
+        close(connection)
+
+
 def _with_timeouts(connection: Connection, timeout_s: float) -> Connection:
     """Add the timeouts that the app does not set.  Other transports get none: some refuse options that they do not know."""
     options: dict[str, Any] = dict(connection.transport_options)

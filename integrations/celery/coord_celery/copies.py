@@ -11,6 +11,7 @@ A message can have copies only if
 
 - the broker marks it as redelivered,
 - workers have kept it for a good part of the visibility timeout (`HELD_PART`),
+- with `coord_redeliver_after`, its worker has renewed half a period late, or has lost its connection, since the message arrived,
 - it was parked, because it may be parked, or sent to the broker, twice (`parking.py`),
 - a worker has sent it back to the broker, because that worker may have died before it acknowledged the original,
 - a publisher has sent its task again, because the message may be lost (`sent_again.py`),
@@ -67,6 +68,15 @@ def is_redelivered(request: Any) -> bool:
     return bool((request.delivery_info or {}).get("redelivered"))
 
 
+def has_lease_lapsed(task: Task) -> bool:
+    """Return whether another worker may have restored the running task's message, because this one was silent (`redelivery/`)."""
+    received_at = task.request.get(RECEIVED)
+    link = task._coord_link
+    if received_at is None or link.settings.redeliver_after_s is None:
+        return False
+    return bool(link.renewals().has_lapsed_since(received_at))
+
+
 def acknowledge_former(message: Any) -> None:
     """Main process: acknowledge the earlier message of a task that was parked or sent back, if the broker is Redis."""
     former = (message.headers or {}).get(FORMER_HEADER)
@@ -92,7 +102,7 @@ def can_have_copies(task: Task) -> bool:
 def is_delivered_again(task: Task) -> bool:
     """Return whether the broker has probably delivered the running task's message more than once.
 
-    If the message is marked as redelivered, `held_s` counts a whole visibility timeout.
+    If the message is marked as redelivered, or its lease has lapsed, `held_s` counts a whole visibility timeout.
     """
     return held_s(task) >= HELD_PART * _visibility_timeout_s(task)
 
@@ -111,7 +121,9 @@ def held_s(task: Task) -> float:
     now, earlier = time.time(), (request.headers or {}).get(HELD_HEADER)
     here_s = now - request.get(RECEIVED, now)
     elsewhere_s = earlier if isinstance(earlier, int | float) else 0.0
-    return max(0.0, here_s) + max(elsewhere_s, _visibility_timeout_s(task) if is_redelivered(request) else 0.0)
+    if is_redelivered(request) or has_lease_lapsed(task):
+        elsewhere_s = max(elsewhere_s, _visibility_timeout_s(task))
+    return max(0.0, here_s) + max(0.0, elsewhere_s)
 
 
 def held_long_s(task: Task) -> float | None:

@@ -24,7 +24,7 @@ from typing import Protocol
 from celery import Celery
 
 from coord_celery.pool.deferred_acks import send_ack
-from coord_celery.pool.shared_state import STATE_VARIABLE, LeaseFence, SharedState, Slot, boottime_ns
+from coord_celery.pool.shared_state import STATE_VARIABLE, LeaseFence, Renewals, SharedState, Slot, boottime_ns
 from coord_celery.pool.watchdog import SIGNALS
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
@@ -92,6 +92,7 @@ class AppLink:
         #: The thread that runs the event loop of that process.
         self._event_loop_thread: int | None = None
         self._worker_session: ProcessConnection | None = None
+        self._renewals = Renewals()
         self._choosing = RLock()
         self._connection: ProcessConnection | None = None
         self._settings: Settings | None = None
@@ -159,11 +160,21 @@ class AppLink:
             if self._connection is not None and settings is not self._connection.settings:
                 self._close_in_background()  # the former cluster may not answer
             if self._connection is None and self.role is Role.POOL_PROCESS:
-                self._shared_state = self._shared_state or SharedState(Path(os.environ[STATE_VARIABLE]))
-                self._connection = PoolChildConnection(settings, self._shared_state)
+                self._connection = PoolChildConnection(settings, self._open_shared_state())
             elif self._connection is None:
                 self._connection = ProducerConnection(settings)
             return self._connection
+
+    def renewals(self) -> Renewals:
+        """Return the worker's record of its renewals in Redis."""
+        if self.role is Role.POOL_PROCESS or self.has_pool_processes:
+            return self._open_shared_state().renewals()
+        return self._renewals
+
+    def _open_shared_state(self) -> SharedState:
+        if self._shared_state is None:  # a spawned pool process
+            self._shared_state = SharedState(Path(os.environ[STATE_VARIABLE]))
+        return self._shared_state
 
     @property
     def open_connection(self) -> ProcessConnection | None:

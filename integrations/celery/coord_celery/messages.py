@@ -76,6 +76,9 @@ HELD_HEADER = "coord_held"
 #: The Redis delivery tag of the message that this one replaces.
 FORMER_HEADER = "coord_former"
 
+#: The times at which the message came back from a silent worker, in seconds on Redis's clock (`redelivery/restoring.py`).
+REDELIVERIES_HEADER = "coord_redeliveries"
+
 #: For a task that waits or has waited in the cluster: "<message id> <ok or expired> <key of its queue>".
 PARKED_HEADER = "coord_called"
 
@@ -140,6 +143,7 @@ _PER_MESSAGE_HEADERS = frozenset(
         LINE_HEADER,
         PUBLISHED_HEADER,
         FORMER_HEADER,
+        REDELIVERIES_HEADER,
         RECEIVED,
         DELIVERY,
         UNREPORTED_END,

@@ -8,7 +8,7 @@
     coord_eager          take locks in `apply()`, with `task_always_eager` and in direct calls too (False)
 
 `signing.py` has the settings for signing keys, `safe_redis.py` has `coord_safe_redis`, `definition/call_key.py` has
-`coord_key_prefix`, and `definition/hashed_keys.py` has `coord_hash_keys`.
+`coord_key_prefix`, and `definition/hashed_keys.py` has `coord_hash_keys`.  `redelivery/` explains `coord_redeliver_after`.
 
 The worker renews its session three times in a TTL.
 
@@ -47,6 +47,9 @@ VISIBILITY_TIMEOUT_S = 3600.0
 #: The default of a queue in Amazon SQS that kombu has not created.
 SQS_VISIBILITY_TIMEOUT_S = 30.0
 
+#: The lowest `coord_redeliver_after`.  It leaves time to repeat a renewal that has timed out.
+REDELIVER_AFTER_S_MIN = 10
+
 #: All settings of the plugin.
 SETTINGS = (
     "coord_accept_unsigned",
@@ -62,6 +65,7 @@ SETTINGS = (
     "coord_key_prefix",
     "coord_lease_margin",
     "coord_namespace",
+    "coord_redeliver_after",
     "coord_safe_redis",
     "coord_session_ttl",
     "coord_signing_key",
@@ -97,6 +101,8 @@ class Settings:
     visibility_timeout_s: float = field(default=VISIBILITY_TIMEOUT_S, compare=False)
     #: `coord_events_topic`; "" if events are not recorded.  `events/settings.py` validates it.
     events_topic: str = field(default="", compare=False)
+    #: `coord_redeliver_after`; None if it is off.
+    redeliver_after_s: float | None = field(default=None, compare=False)
 
     @property
     def namespace(self) -> str:
@@ -127,6 +133,7 @@ class Settings:
             project=Project.of(app),
             visibility_timeout_s=_visibility_timeout_s(app.conf),
             events_topic=str(app.conf.get("coord_events_topic") or ""),
+            redeliver_after_s=_redeliver_after_s(app.conf),
         )
 
 
@@ -227,6 +234,20 @@ def _lease_margin_s(conf: Any, *, ttl_s: float) -> float:
             conf,
         )
     return margin_s
+
+
+def _redeliver_after_s(conf: Any) -> float | None:
+    setting = conf.get("coord_redeliver_after")
+    if setting is None or setting is False:
+        return None
+    period_s = _parse_seconds(conf, "coord_redeliver_after", setting)
+    if period_s < REDELIVER_AFTER_S_MIN:
+        raise misconfigured(
+            f"coord_redeliver_after ({period_s:g} s) must be at least {REDELIVER_AFTER_S_MIN} s, or None to turn it off;"
+            " otherwise a short pause of a worker would make its tasks run twice",
+            conf,
+        )
+    return period_s
 
 
 def _visibility_timeout_s(conf: Any) -> float:

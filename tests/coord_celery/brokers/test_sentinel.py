@@ -60,3 +60,21 @@ def test_singleton_tasks_and_beat_deduplication_work_with_redis_sentinel(tmp_pat
         beat.close()
     finally:
         close_shop(shop)
+
+
+@pytest.mark.slow
+def test_messages_of_a_killed_worker_come_back_with_redis_sentinel(tmp_path, sentinel, redis_socket, cluster):
+    settings = {"broker_transport_options": {"master_name": "shop"}, "coord_redeliver_after": 10}
+    shop = open_shop(tmp_path, sentinel, redis_socket, cluster, SHOP_SETTINGS=json.dumps(settings))
+    try:
+        worker = shop.start_worker("-c", "1")
+        gate = shop.gate()
+        result = shop.task("guarded_and_redelivered").delay("k", gate)
+        shop.run_of(result.id)
+        worker.kill()
+        shop.end_sessions(worker)
+        shop.open_gate(gate)
+        shop.start_worker("-c", "1")
+        assert result.get(timeout=90)
+    finally:
+        close_shop(shop)

@@ -11,7 +11,7 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     pools.py, steps.py   the pools that the plugin knows, and the order of bootsteps
     revoking.py          the wrappers of the commands `revoke` and `terminate`
     app.py, task.py      private attributes of an app and of a task
-    redis_*.py           changes to kombu's Redis channel
+    redis_*.py           changes to kombu's Redis channel, and leases on its unacknowledged messages
     broker_errors.py     which errors of publishing are permanent
     remote_control.py    asks the workers over a connection of the plugin
     quorum_queues.py     how Celery lets RabbitMQ delay messages

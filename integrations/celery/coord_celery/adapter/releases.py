@@ -68,6 +68,22 @@ OF_WORKERS_WITH_REDIS = (
     "kombu.transport.redis:QoS.restore_by_tag",
     "kombu.transport.redis:QoS.restore_unacked",
 )
+#: `coord_redeliver_after` needs these.
+OF_REDELIVERY = (
+    "celery.worker.request:Request._apply_result",
+    "kombu.transport.redis:Channel._get_message_priority",
+    "kombu.transport.redis:Channel._pool",
+    "kombu.transport.redis:Channel._q_for_pri",
+    "kombu.transport.redis:Channel.ack_emulation",
+    "kombu.transport.redis:Channel.global_keyprefix",
+    "kombu.transport.redis:Channel.keyprefix_queue",
+    "kombu.transport.redis:Channel.pool",
+    "kombu.transport.redis:Channel.sep",
+    "kombu.transport.redis:Channel.typeof",
+    "kombu.transport.redis:Channel.unacked_index_key",
+    "kombu.transport.redis:Channel.unacked_key",
+    "kombu.transport.redis:Channel.visibility_timeout",
+)
 #: `without_servers` needs these.
 OF_TESTS = ("app:_backend_cache", "app:_local", "app:_pool", "app:amqp._producer_pool")
 
@@ -76,10 +92,15 @@ def check_worker(app: Celery) -> None:
     """Raise `ImproperlyConfigured` if something is missing that the app's worker needs.  Warn of a release that was not tested."""
     with app.connection_for_read() as connection:
         uses_redis = connection.get_transport_cls().driver_type == "redis"
-    if names := missing(app, (*OF_WORKERS, *(OF_WORKERS_WITH_REDIS if uses_redis else ()))):
-        raise ImproperlyConfigured(f"coord_celery cannot work without {', '.join(names)}: {_advice()}")
+    require(app, (*OF_WORKERS, *(OF_WORKERS_WITH_REDIS if uses_redis else ())))
     if not all(OLDEST <= _minor_release(library.__version__) <= NEWEST for library in (celery, kombu)):
         logger.warning("coord_celery has found all that it needs, but it was not tested with these releases: %s", _advice())
+
+
+def require(app: Celery, names: Iterable[str]) -> None:
+    """Raise `ImproperlyConfigured` unless the installed releases have all of the names."""
+    if absent := missing(app, names):
+        raise ImproperlyConfigured(f"coord_celery cannot work without {', '.join(absent)}: {_advice()}")
 
 
 def missing(app: Celery, names: Iterable[str]) -> list[str]:

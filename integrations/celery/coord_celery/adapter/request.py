@@ -296,6 +296,21 @@ def acknowledge_soon(name: str, hub: Any) -> None:
         request._acknowledge_on(hub)
 
 
+def was_given_to_pool(request: Any) -> bool:
+    """Return whether the request no longer waits for its ETA, or for Celery's rate limit."""
+    return request._apply_result is not None
+
+
+def has_started(request: Any) -> bool:
+    """Return whether the pool has started the request's task, which may have ended since."""
+    return request.time_start is not None
+
+
+def is_running(request: Any) -> bool:
+    """Return whether the pool is running the request's task.  Any thread may call it."""
+    return request in worker_state.active_requests
+
+
 def runs_tasks() -> bool:
     """Return whether the worker of this process is running a task."""
     return bool(worker_state.active_requests)

@@ -25,6 +25,7 @@ import fcntl
 import mmap
 import os
 import sys
+import time
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -37,7 +38,7 @@ from coord_core.system.clocks import clock_ns, moved_forward_ns, on_wall_clock_n
 STATE_VARIABLE = "COORD_CELERY_STATE"
 
 SLOTS_MAX = 1024
-_MAGIC = 0x636F6F72645F3031  # "coord_01"
+_MAGIC = 0x636F6F72645F3032  # "coord_02"
 _FILE_NAME = "state"
 
 
@@ -52,7 +53,17 @@ class _Header(IntEnum):
     LEASE_END_ON_WALL_NS = 6
     #: A checksum of the id of the session's cluster.  0: unknown.
     CLUSTER = 7
-    LENGTH = 8
+    #: The first of the words of `Renewals`.
+    RENEWALS = 8
+    LENGTH = 10
+
+
+class _Renewal(IntEnum):
+    #: When the next renewal counts as late.  0: the worker has no lease in Redis.
+    LATE_AT_MS = 0
+    #: The last time at which a renewal was late, or the connection was lost.
+    LAPSED_AT_MS = 1
+    LENGTH = 2
 
 
 class _Slot(IntEnum):
@@ -117,6 +128,33 @@ def process_started(pid: int) -> int:
         return 0
 
 
+class Renewals:
+    """Whether the worker has renewed the lease on its messages in time (`redelivery/`).  That lease is in Redis.
+
+    Times are those of `time.time`, like a message's time of receipt.
+    """
+
+    def __init__(self, words: "memoryview[int] | None" = None) -> None:
+        """`words`: their part of the shared state; None in a worker without pool processes."""
+        self._words = memoryview(bytearray(8 * _Renewal.LENGTH)).cast("q") if words is None else words
+
+    def record(self, *, late_at: float) -> None:
+        """Main process: Redis has confirmed a renewal.  The next one counts as late from this time on; 0 if none follows."""
+        if self._is_late():
+            self.record_lapse()  # first, so that a reader sees the lapse in at least one of the two fields
+        self._words[_Renewal.LATE_AT_MS] = int(1000 * late_at)
+
+    def record_lapse(self) -> None:
+        """Main process: other workers may get copies of all messages that have arrived until now."""
+        self._words[_Renewal.LAPSED_AT_MS] = int(1000 * time.time())
+
+    def has_lapsed_since(self, received_at: float) -> bool:
+        return self._is_late() or int(1000 * received_at) <= self._words[_Renewal.LAPSED_AT_MS]
+
+    def _is_late(self) -> bool:
+        return 0 < self._words[_Renewal.LATE_AT_MS] <= 1000 * time.time()
+
+
 class SharedState:
     """The mapped file.  The main process creates it; forked children and the watchdog inherit it, and spawned children open it."""
 
@@ -166,6 +204,9 @@ class SharedState:
     def is_of_cluster(self, cluster_id: str) -> bool:
         """Return whether the session may be one of this cluster.  Other clusters have sessions with the same number."""
         return self._words[_Header.CLUSTER] in (0, zlib.crc32(cluster_id.encode()))
+
+    def renewals(self) -> Renewals:
+        return Renewals(self._words[_Header.RENEWALS : _Header.RENEWALS + _Renewal.LENGTH])
 
     def claim(self) -> "Slot":
         """Child: claim a free slot for the calling process."""

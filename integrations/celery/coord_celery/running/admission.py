@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import cast
 
-from coord_celery.copies import is_redelivered, run_record_path
+from coord_celery.copies import has_lease_lapsed, is_redelivered, run_record_path
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
@@ -24,6 +24,7 @@ from coord_celery.messages import (
     JOINED_HEADER,
     STAND_IN_HEADER,
     is_resent_id,
+    message_id_of,
     turn_keys,
 )
 from coord_celery.paths import WORKFLOW_TASK, is_spare, task_ids_of
@@ -498,6 +499,10 @@ def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
 def _check_under_lock(run: Run) -> Outcome:
     if not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the lock was not granted in time")
+    if run.number is None and has_lease_lapsed(run.task):  # the worker went silent after this run had begun
+        run.number = message_id_of(run.request)
+        if (outcome := run.check_copies()) is not None:
+            return outcome
     if (outcome := replacing.check_at_start(run)) is not None:
         return outcome
     if (outcome := debouncing.check_at_start(run)) is not None:

@@ -14,7 +14,7 @@ from celery import states
 from celery.exceptions import Reject
 
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
-from coord_celery.copies import held_long_s, is_delivered_again, record_run, remembered_s, run_record_path
+from coord_celery.copies import has_lease_lapsed, held_long_s, is_delivered_again, record_run, remembered_s, run_record_path
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
@@ -303,6 +303,8 @@ def _message_id_to_record(run: Run) -> str | None:
 
     if run.number:
         return run.number
+    if has_lease_lapsed(run.task):  # a silent worker may not have sent even an early acknowledgement
+        return message_id_of(run.request)
     if not run.task.acks_late:
         return None
     # The broker may have redelivered an `acks_late` task while it ran.  With a cooldown, such a copy would wait and then run, too.

@@ -62,7 +62,8 @@ def _early_redelivery(repeats: Sequence[_Repeat], namespace: Namespace) -> Probl
         f"after {show_duration(interval_s)}, although a worker kept it {reason}"
     )
     to_do = (
-        "Make the broker's `visibility_timeout` longer than every countdown and run, in all workers; with RabbitMQ, its "
+        "With Redis, set `coord_redeliver_after` in all workers, or raise it if a worker was frozen for that long. Otherwise make "
+        "the broker's `visibility_timeout` longer than every countdown and run, in all workers; with RabbitMQ, its "
         "`consumer_timeout`. A lost connection has the same effect. A `@singleton_task` drops such copies"
     )
     return Problem("warning", Kind.REPEATED, statement, to_do, namespace.path, about="task", subject=record.id)

@@ -269,8 +269,9 @@ def _check_tasks_lost_with(worker_name: str, tasks: Sequence[TaskInfo], namespac
     statement = f"{plural(len(tasks), 'task was', 'tasks were')} lost with the worker {worker_name}"
     to_do = (
         f"It was running {names}, {ago(lost_at)} ago. Tasks with `acks_late`, and "
-        "those that it had prefetched, come again by themselves, with Redis after its `visibility_timeout`. Check what the "
-        "other tasks have done, and call them again, unless the worker is only frozen or cut off"
+        "those that it had prefetched, come again by themselves: with Redis after `coord_redeliver_after` if that is set, and "
+        "otherwise after its `visibility_timeout`. Check what the other tasks have done, and call them again, unless the worker is "
+        "only frozen or cut off"
     )
     yield Problem(level, Kind.LOST_TASKS, statement, to_do, namespace.path, about="state", subject=State.LOST)
 

@@ -1,0 +1,323 @@
+"""Stores in Redis which worker has which of kombu's unacknowledged messages (`coord_redeliver_after`).
+
+Kombu keeps these messages by their delivery tags, in the hash `unacked`.  The sorted set `unacked_index` has the time of each
+delivery as its score, and the visibility timeout counts from that time.  This module adds a *lease* for each worker:
+
+    unacked.coord.leases            sorted set: the leases that have messages, by their deadlines on Redis's clock
+    unacked.coord.LEASE.order       sorted set: the tags of a lease, in the order of their arrival
+    unacked.coord.LEASE.scores      hash: the score in `unacked_index` that each of these deliveries has
+    unacked.coord.LEASE.restorer    the worker that is restoring the messages of this expired lease
+
+Rule: a message belongs to a lease only while both have the same score.  Kombu deletes the score when it acknowledges or restores a
+message, and writes a new one for each delivery, also in a worker without the plugin.  So an outdated tag in a lease does no harm.
+
+The keys of a lease are deleted with its last tag.  They also expire, in case no worker with the setting is left.
+"""
+
+import json
+import math
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Self
+
+#: A script handles at most this many messages.  A batch also ends with the message that brings it to this many bytes.
+BATCH_MESSAGES_MAX = 1_000
+BATCH_BYTES_MAX = 4 << 20
+#: A renewal returns at most this many expired leases.  Later renewals return the others.
+_EXPIRED_MAX = 100
+#: If a restorer reads no batch for this many seconds, another worker can take over.
+_RESTORER_TTL_S = 10
+
+#: The start of each script.  A script's own keys start at 7, and its own arguments at 4.
+_PRELUDE = """
+local unacked, index, leases, order, scores, restorer = unpack(KEYS, 1, 6)
+local lease, period, ttl = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local time = redis.call('TIME')
+local now = time[1] + time[2] / 1e6
+
+local function belongs(tag, its_scores)
+  local score = redis.call('ZSCORE', index, tag)
+  return score and tonumber(score) == tonumber(redis.call('HGET', its_scores, tag))
+end
+
+local function remove(tag)
+  redis.call('ZREM', order, tag)
+  redis.call('HDEL', scores, tag)
+end
+
+local function renew()
+  redis.call('ZADD', leases, now + period, lease)
+  redis.call('EXPIRE', order, ttl)
+  redis.call('EXPIRE', scores, ttl)
+  if redis.call('TTL', leases) < ttl then redis.call('EXPIRE', leases, ttl) end
+end
+
+local function had_expired(at)
+  local deadline = redis.call('ZSCORE', leases, lease)
+  return deadline and tonumber(deadline) <= tonumber(at)
+end
+
+local function delete_if_empty()
+  if redis.call('EXISTS', order) == 0 then
+    redis.call('ZREM', leases, lease)
+    redis.call('DEL', scores, restorer)
+  end
+end
+"""
+
+_ADD = """
+local tag, place = ARGV[4], ARGV[5]
+local score = redis.call('ZSCORE', index, tag)
+if score then
+  redis.call('ZADD', order, place, tag)
+  redis.call('HSET', scores, tag, score)
+  renew()
+end
+"""
+
+# It also writes if the lease is empty.  So an idle worker notices a full or read-only Redis, in which the others cannot renew.
+_RENEW = """
+renew()
+delete_if_empty()
+return {tostring(now), redis.call('ZRANGEBYSCORE', leases, '-inf', now, 'LIMIT', 0, ARGV[4])}
+"""
+
+_REFRESH = """
+for _, tag in ipairs(cjson.decode(ARGV[4])) do
+  if belongs(tag, scores) then
+    local score = math.max(now, redis.call('ZSCORE', index, tag))
+    redis.call('ZADD', index, score, tag)
+    redis.call('HSET', scores, tag, score)
+  end
+end
+"""
+
+_PRUNE = """
+local kept = {}
+for _, tag in ipairs(cjson.decode(ARGV[4])) do
+  if belongs(tag, scores) then table.insert(kept, tag) else remove(tag) end
+end
+delete_if_empty()
+return kept
+"""
+
+_MOVE = """
+local old_order, old_scores = KEYS[7], KEYS[8]
+for _, tag in ipairs(cjson.decode(ARGV[4])) do
+  local place = redis.call('ZSCORE', old_order, tag)
+  if place and belongs(tag, old_scores) then
+    redis.call('ZADD', order, place, tag)
+    redis.call('HSET', scores, tag, redis.call('HGET', old_scores, tag))
+  end
+  redis.call('ZREM', old_order, tag)
+  redis.call('HDEL', old_scores, tag)
+end
+renew()
+delete_if_empty()
+"""
+
+_READ = """
+local expired_at, reader, reader_ttl, messages_max, bytes_max = unpack(ARGV, 4)
+delete_if_empty()
+if not had_expired(expired_at) then return false end
+if (redis.call('GET', restorer) or reader) ~= reader then return false end
+redis.call('SET', restorer, reader, 'EX', reader_ttl)
+
+local tags = redis.call('ZRANGE', order, 0, messages_max - 1)
+local has_pruned = false
+for _, tag in ipairs(tags) do
+  if not belongs(tag, scores) or redis.call('HEXISTS', unacked, tag) == 0 then
+    remove(tag)
+    has_pruned = true
+  end
+end
+if has_pruned then return {} end
+
+local batch, bytes = {}, 0
+for _, tag in ipairs(tags) do
+  local text = redis.call('HGET', unacked, tag)
+  table.insert(batch, {tag, text})
+  bytes = bytes + #text
+  if bytes >= tonumber(bytes_max) then break end
+end
+return batch
+"""
+
+# A message is in its queues before it leaves kombu's tables, so that an error loses nothing.
+_RESTORE = """
+local expired_at, push = ARGV[4], ARGV[5]
+if not had_expired(expired_at) then return {} end
+local done = {}
+for _, message in ipairs(cjson.decode(ARGV[6])) do
+  local tag, text, queues = unpack(message)
+  if belongs(tag, scores) then
+    for _, queue in ipairs(queues) do redis.call(push, queue, text) end
+    if #queues > 0 then
+      redis.call('ZREM', index, tag)
+      redis.call('HDEL', unacked, tag)
+    end
+    table.insert(done, tag)
+  end
+  remove(tag)
+end
+delete_if_empty()
+return done
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """The name of a lease.  It tells other workers all that they need to know of its owner."""
+
+    id: str
+    period_s: float
+    worker: str
+
+    @classmethod
+    def new(cls, worker: str, period_s: float) -> Self:
+        return cls(os.urandom(8).hex(), period_s, worker)
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        id, period_s, worker = text.split(" ", 2)
+        return cls(id, float(period_s), worker)
+
+    def __str__(self) -> str:
+        return f"{self.id} {float(self.period_s)} {self.worker}"
+
+
+@dataclass(slots=True)
+class StoredMessage:
+    """A message of an expired lease, already marked as redelivered."""
+
+    tag: str
+    payload: dict[str, Any]
+    #: The keys of the lists to put it into.  Without any, it only leaves the lease, and waits for the visibility timeout.
+    queues: list[str]
+
+    @property
+    def headers(self) -> dict[str, Any]:
+        headers: dict[str, Any] = self.payload["headers"]
+        return headers
+
+
+class LeaseStore:
+    """The leases in one Redis.  Each method raises the errors of redis-py.
+
+    It connects by itself, also after its channel is closed.  Its methods take none of kombu's locks, so a thread of the operating
+    system can use them under gevent and eventlet.
+    """
+
+    def __init__(self, channel: Any) -> None:
+        import redis  # only workers with this broker have the package
+
+        self.visibility_timeout_s = float(channel.visibility_timeout)
+        #: The error for a command that Redis has received and refused.
+        self.ResponseError: type[Exception] = channel.ResponseError
+        self._channel = channel
+        self._prefix: str = channel.global_keyprefix or ""
+        self._unacked: str = self._prefix + channel.unacked_key
+        self._index: str = self._prefix + channel.unacked_index_key
+        # Not kombu's client, which adds the prefix only to the first key of a script.
+        self._client: Any = redis.Redis(connection_pool=channel.pool)
+        sources = _ADD, _RENEW, _REFRESH, _PRUNE, _MOVE, _READ, _RESTORE
+        self._scripts = {source: self._client.register_script(_PRELUDE + source) for source in sources}
+
+    def disconnect(self) -> None:
+        self._client.connection_pool.disconnect()
+
+    def let_closed_channel_acknowledge(self) -> None:
+        """Give the channel its connection pool back, for the tasks that are still running.
+
+        Otherwise their acknowledgements raise an error that ends the worker (Celery 5.7), and the tasks run again.
+        """
+        self._channel._pool = self._client.connection_pool
+
+    # --- A worker's own lease -----------------------------------------------------------------------------------------------------
+
+    def add(self, lease: Lease, tag: str, place: int) -> None:
+        """Add a message that has just arrived, and renew the lease.  `place` orders its messages."""
+        self._run(_ADD, lease, tag, place)
+
+    def renew(self, lease: Lease) -> tuple[float, list[Lease]]:
+        """Renew the lease.  Return Redis's time, and leases that have expired."""
+        now, expired = self._run(_RENEW, lease, _EXPIRED_MAX)
+        return float(now), [Lease.parse(name.decode()) for name in expired]
+
+    def refresh(self, lease: Lease, tags: Sequence[str]) -> None:
+        """Restart the visibility timeout of those messages that still belong to the lease."""
+        self._run(_REFRESH, lease, json.dumps(tags))
+
+    def prune(self, lease: Lease, tags: Sequence[str]) -> set[str]:
+        """Remove those tags whose messages no longer belong to the lease, and return the others."""
+        return {tag.decode() for tag in self._run(_PRUNE, lease, json.dumps(tags))}
+
+    def move(self, old: Lease, new: Lease, tags: Sequence[str]) -> None:
+        """Move those messages that still belong to the old lease, and renew the new one."""
+        self._run(_MOVE, new, json.dumps(tags), more_keys=self._keys_of(old))
+
+    # --- An expired lease ---------------------------------------------------------------------------------------------------------
+
+    def read(self, lease: Lease, *, expired_at: float, restorer: str) -> list[StoredMessage] | None:
+        """Return the oldest messages of a lease.  An empty batch means that outdated tags were removed instead: read again.
+
+        Returns None if the lease is gone, has a deadline after `expired_at`, or has another restorer.
+        """
+        rows = self._run(_READ, lease, expired_at, restorer, _RESTORER_TTL_S, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)
+        if rows is None:
+            return None
+
+        batch = []
+        routes: dict[tuple[str, str], set[str]] = {}
+        for tag, text in rows:
+            payload, exchange, routing_key = json.loads(text)
+            payload["headers"] = {**(payload.get("headers") or {}), "redelivered": True}
+            payload["properties"]["delivery_info"]["redelivered"] = True
+            if (exchange, routing_key) not in routes:
+                routes[exchange, routing_key] = self._route(exchange, routing_key)
+            priority = self._channel._get_message_priority(payload)
+            queues = [self._prefix + self._channel._q_for_pri(queue, priority) for queue in routes[exchange, routing_key]]
+            batch.append(StoredMessage(tag.decode(), payload, queues))
+        return batch
+
+    def restore(self, lease: Lease, batch: Sequence[StoredMessage], *, expired_at: float, to_front: bool) -> list[StoredMessage]:
+        """Put those messages into their queues that still belong to the expired lease, in their order, and return them."""
+        rows = [(message.tag, json.dumps(message.payload), message.queues) for message in batch]
+        push = "LPUSH"
+        if to_front:  # workers take messages from the right
+            push = "RPUSH"
+            rows.reverse()
+        queues = {queue for message in batch for queue in message.queues}
+        done = set(self._run(_RESTORE, lease, expired_at, push, json.dumps(rows), more_keys=list(queues)))
+        return [message for message in batch if message.tag.encode() in done]
+
+    def _route(self, exchange: str, routing_key: str) -> set[str]:
+        """Return the queues of a message.  Kombu's own lookup takes each exchange for direct that this worker has not declared."""
+        if not exchange:
+            return {routing_key} if routing_key else set()
+        queues = set()
+        for binding in self._client.smembers(self._prefix + self._channel.keyprefix_queue % exchange):
+            key, pattern, queue = binding.decode().split(self._channel.sep, 2)
+            if re.match(pattern or f"{re.escape(key)}$", routing_key or ""):  # only a topic exchange has patterns
+                queues.add(queue)
+        return queues
+
+    def _run(self, source: str, lease: Lease, *arguments: str | float, more_keys: Sequence[str] = ()) -> Any:
+        keys = [self._unacked, self._index, f"{self._unacked}.coord.leases", *self._keys_of(lease), *more_keys]
+        ttl_s = math.ceil(2 * (lease.period_s + self.visibility_timeout_s))
+        return self._scripts[source](keys, [str(lease), lease.period_s, ttl_s, *arguments])
+
+    def _keys_of(self, lease: Lease) -> list[str]:
+        return [f"{self._unacked}.coord.{lease.id}.{part}" for part in ("order", "scores", "restorer")]
+
+
+def keeps_unacknowledged(channel: Any) -> bool:
+    """Return whether kombu stores the unacknowledged messages of this channel in Redis."""
+    return bool(channel.ack_emulation)
+
+
+def is_broadcast(message: Any) -> bool:
+    """Return whether each worker has got this message from a fanout exchange.  Redis cannot deliver it again."""
+    return bool(message.channel.typeof(message.delivery_info.get("exchange")).type == "fanout")

@@ -1,0 +1,226 @@
+"""Renews a worker's lease on its messages.
+
+The consumer adds each message to the lease before its task can start.  A thread does all the rest, because the event loop stands
+still in a warm shutdown and while the solo pool runs a task.  It is a thread of the operating system, so that it also runs while a
+greenlet computes.
+
+After a lost connection, the worker takes a new lease, and moves to it the messages that Celery still has.  The old lease expires
+with the others, as if its worker had died.
+"""
+
+import itertools
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from queue import Empty
+from typing import Any, TypeVar
+
+from coord_celery.adapter.redis_leases import BATCH_MESSAGES_MAX, Lease, LeaseStore, is_broadcast
+from coord_celery.adapter.request import has_started, is_running, was_given_to_pool
+from coord_celery.connections import TIMEOUT_S
+from coord_celery.messages import REDELIVERIES_HEADER
+from coord_celery.pool.shared_state import Renewals
+from coord_celery.redelivery.restoring import Restorer
+from coord_celery.throttled_log import ThrottledLog
+from coord_core.system.greenlets import SimpleQueue, Thread, start_thread
+
+#: Seconds between two renewals.  It is the same for each period, because a renewal also finds the expired leases of other workers.
+INTERVAL_S = 2.0
+#: The visibility timeout of a message is restarted when this fraction of it has passed.
+_REFRESH_PART = 1 / 3
+#: While the thread cannot reach Redis, it remembers at most this many tags to remove.  Older ones stay until the lease ends.
+_ACKNOWLEDGED_MAX = 100_000
+
+_T = TypeVar("_T")
+
+
+@dataclass(slots=True, eq=False)
+class _Delivery:
+    """A message in a lease."""
+
+    #: Celery's `Request`.
+    request: Any
+    tag: str
+    lease: Lease
+    #: When its visibility timeout has last started, on the monotonic clock.
+    refreshed_s: float
+    has_lost_connection: bool = False
+
+    @property
+    def is_held(self) -> bool:
+        """Whether Celery is still going to acknowledge or reject the message."""
+        if is_running(self.request):
+            return True
+        if self.request.acknowledged:  # the event loop has yet to send the acknowledgement, or it was lost with the connection
+            return not self.has_lost_connection
+        return not has_started(self.request)
+
+
+class Renewer:
+    """The lease of one worker.  The consumer's thread calls the public methods."""
+
+    #: The connections of the consumer and of the thread.  `on_connected` sets them.
+    _consumer_store: LeaseStore
+    _thread_store: LeaseStore
+
+    def __init__(self, worker: str, period_s: float, renewals: Renewals, *, pool_has_queue: bool) -> None:
+        """`pool_has_queue`: prefetched tasks wait inside the pool, which still runs them after a lost connection."""
+        self._lease = Lease.new(worker, period_s)
+        self._renewals = renewals
+        self._pool_has_queue = pool_has_queue
+        self._places = itertools.count()
+        self._arrivals: deque[_Delivery] = deque()
+        self._log = ThrottledLog()
+        self._stop_requests: SimpleQueue[bool] = SimpleQueue()
+        self._thread: Thread | None = None
+
+        # Only the thread uses these.
+        self._deliveries: set[_Delivery] = set()
+        self._acknowledged: deque[str] = deque(maxlen=_ACKNOWLEDGED_MAX)
+        self._restorer = Restorer(self._lease.id)
+        self._renewed_s = 0.0
+
+    def on_connected(self, consumer_store: LeaseStore, thread_store: LeaseStore) -> None:
+        """Use these connections from now on.  The first call raises `ResponseError` if Redis refuses the scripts."""
+        self._consumer_store = consumer_store
+        self._thread_store = thread_store
+        if self._thread is None:
+            consumer_store.prune(self._lease, [])  # unlike a renewal, this also works if Redis is full
+            self._renewals.record(late_at=self._late_at())
+            self._thread = start_thread(self._run, "coord-renewer")
+
+    def on_connection_lost(self) -> None:
+        if self._thread is None:  # the worker was never connected
+            return
+        self._consumer_store.let_closed_channel_acknowledge()
+        self._renewals.record_lapse()
+        self._lease = Lease.new(self._lease.worker, self._lease.period_s)
+
+    def on_received(self, request: Any) -> None:
+        """Add the message of a request to the lease."""
+        request.request_dict.pop(REDELIVERIES_HEADER, None)  # or the task's retry would inherit it
+        if is_broadcast(request.message):
+            return
+        delivery = _Delivery(request, str(request.message.delivery_tag), self._lease, time.monotonic())
+        try:
+            self._consumer_store.add(delivery.lease, delivery.tag, next(self._places))
+        except Exception as error:  # noqa: BLE001 - redis-py is optional, so its errors cannot be named here
+            self._log.warning("task %s was not added to the lease, so its visibility timeout applies: %s", request.id, error)
+        self._arrivals.append(delivery)
+
+    def stop(self) -> None:
+        """Stop renewing.  Messages that kombu could not give back stay in the lease until it expires."""
+        self._stop_requests.put(True)
+        if self._thread is not None:
+            self._thread.join(TIMEOUT_S)
+        self._renewals.record(late_at=0)
+
+    # --- The thread ---------------------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        store = self._thread_store
+        due_s = 0.0
+        while not self._wait_for_stop(due_s):
+            try:
+                if store is not self._thread_store:
+                    old, store = store, self._thread_store
+                    self._restorer.on_unreachable()
+                    old.disconnect()
+                if time.monotonic() >= due_s:
+                    due_s = time.monotonic() + min(INTERVAL_S, _REFRESH_PART * store.visibility_timeout_s / 2)
+                    self._maintain(store)
+                self._restorer.restore_batch(store)
+            except Exception as error:  # noqa: BLE001 - the thread must outlive each error
+                self._restorer.on_unreachable()
+                self._log.warning("this worker cannot renew the lease on its messages in Redis, and keeps trying: %s", error)
+
+        self._restorer.stop()
+        with suppress(Exception):  # then the lease expires, and another worker deletes it
+            self._update_deliveries()
+            self._prune(store, self._lease, list(self._deliveries))
+        store.disconnect()
+
+    def _wait_for_stop(self, due_s: float) -> bool:
+        """Wait until there is work, and return whether to stop instead."""
+        timeout_s = 0.0 if self._restorer.has_work else max(0.0, due_s - time.monotonic())
+        try:
+            return self._stop_requests.get(timeout=timeout_s)
+        except Empty:
+            return False
+
+    def _maintain(self, store: LeaseStore) -> None:
+        """Renew the lease, and bring it up to date with the messages that Celery has."""
+        self._update_deliveries()
+        lease = self._lease  # read after the arrivals, so that none of them has a newer one
+        self._leave_old_leases(store, lease)
+        self._renew(store)
+
+        stale_s = time.monotonic() - _REFRESH_PART * store.visibility_timeout_s
+        stale = [delivery for delivery in self._deliveries if delivery.refreshed_s <= stale_s]
+        self._refresh(store, lease, [delivery for delivery in stale if delivery.is_held])
+        self._prune(store, lease, [delivery for delivery in stale if not delivery.is_held])
+
+    def _update_deliveries(self) -> None:
+        """Add the new deliveries, and keep only the tags of those that are acknowledged."""
+        while self._arrivals:
+            self._deliveries.add(self._arrivals.popleft())
+        for delivery in [each for each in self._deliveries if each.request.message.acknowledged]:
+            self._deliveries.remove(delivery)
+            self._acknowledged.append(delivery.tag)
+
+    def _renew(self, store: LeaseStore) -> None:
+        self._renewed_s = time.monotonic()
+        late_at = self._late_at()
+        now, expired = store.renew(self._lease)
+        self._renewals.record(late_at=late_at)
+        self._restorer.on_renewed(now, expired)
+
+    def _late_at(self) -> float:
+        """Return when the next renewal is half a period late, if one is sent now."""
+        return time.time() + INTERVAL_S + self._lease.period_s / 2
+
+    def _leave_old_leases(self, store: LeaseStore, lease: Lease) -> None:
+        kept: dict[Lease, list[_Delivery]] = {}
+        for delivery in [each for each in self._deliveries if each.lease is not lease]:
+            if self._outlives_connection(delivery.request):
+                kept.setdefault(delivery.lease, []).append(delivery)
+            else:
+                self._deliveries.remove(delivery)
+
+        for old, deliveries in kept.items():
+            for batch in self._batches(store, deliveries):
+                store.move(old, lease, [delivery.tag for delivery in batch])
+                for delivery in batch:
+                    delivery.lease = lease
+                    delivery.has_lost_connection = True
+
+    def _outlives_connection(self, request: Any) -> bool:
+        """Return whether the task runs, has run or will run in this worker, although its connection is lost."""
+        if is_running(request) or request.acknowledged:
+            return True
+        return self._pool_has_queue and was_given_to_pool(request)
+
+    def _refresh(self, store: LeaseStore, lease: Lease, deliveries: Sequence[_Delivery]) -> None:
+        for batch in self._batches(store, deliveries):
+            sent_s = time.monotonic()
+            store.refresh(lease, [delivery.tag for delivery in batch])
+            for delivery in batch:
+                delivery.refreshed_s = sent_s
+
+    def _prune(self, store: LeaseStore, lease: Lease, deliveries: Sequence[_Delivery]) -> None:
+        """Remove the acknowledged messages from the lease, and those of the deliveries that kombu has restored."""
+        for tags in self._batches(store, list(self._acknowledged)):
+            store.prune(lease, tags)
+        self._acknowledged.clear()
+        for batch in self._batches(store, deliveries):
+            kept = store.prune(lease, [delivery.tag for delivery in batch])
+            self._deliveries.difference_update(delivery for delivery in batch if delivery.tag not in kept)
+
+    def _batches(self, store: LeaseStore, items: Sequence[_T]) -> Iterator[Sequence[_T]]:
+        """Yield the items in batches.  Renew the lease between them whenever that is due."""
+        for start in range(0, len(items), BATCH_MESSAGES_MAX):
+            yield items[start : start + BATCH_MESSAGES_MAX]
+            if time.monotonic() >= self._renewed_s + INTERVAL_S:
+                self._renew(store)

@@ -1,0 +1,38 @@
+"""Further tasks for the shop's workers.  Each run notes its start and its end in the file `notes`, beside the shop's log."""
+
+import os
+import signal
+import time
+from pathlib import Path
+
+from celery import current_app, current_task
+from coord_celery import limited_task, singleton_task
+
+
+def note(event, name):
+    worker = current_task.request.hostname.partition("@")[0]
+    with Path(os.environ["SHOP_LOG"]).with_name("notes").open("a") as notes:
+        notes.write(f"{event} {name} {worker} {time.monotonic()}\n")
+
+
+def work(name, gate=None, pause_s=0.02):
+    """Work for a moment, or until the gate is open.  Without a pause, no other greenlet runs meanwhile."""
+    note("start", name)
+    time.sleep(pause_s)
+    while gate is not None and not Path(gate).exists():
+        if pause_s:
+            time.sleep(pause_s)
+    note("end", name)
+
+
+def kill_worker(name):
+    note("start", name)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+app = current_app._get_current_object()
+app.task(name="early", shared=False)(work)
+app.task(name="late", shared=False, acks_late=True)(work)
+singleton_task(app, name="singleton", shared=False, acks_late=True)(work)
+limited_task(app, name="limited", shared=False, limit=3)(work)
+singleton_task(app, name="fatal", shared=False, acks_late=True)(kill_worker)
