@@ -42,7 +42,9 @@ def worker(queue: str, coord_url: str) -> Iterator[None]:
     command = [sys.executable, "-m", "celery", "-q", "-A", __spec__.name, "worker", "-c", "8", "-Q", queue, "-n", queue]
     command += ["-l", "error", "--without-mingle", "--without-gossip"]
     environment = {**os.environ, "COORD_URL": coord_url, "PERIOD": _PERIODS[queue], "C_FORCE_ROOT": "1", "PYTHONWARNINGS": "ignore"}
-    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, preexec_fn=lambda: die_with_parent(parent)) as process:
+    with subprocess.Popen(
+        command, env=environment, stdout=subprocess.DEVNULL, preexec_fn=lambda: die_with_parent(parent)
+    ) as process:
         try:
             yield
         finally:
@@ -63,8 +65,8 @@ def tasks_a_second(store: redis.Redis, queue: str, count: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.redelivery", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=11)
-    parser.add_argument("--count", type=int, default=2_000, help="tasks for each worker a round (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=21)
+    parser.add_argument("--count", type=int, default=1_000, help="tasks for each worker a round (default: %(default)s)")
     options = parser.parse_args()
 
     with ExitStack() as stack:
