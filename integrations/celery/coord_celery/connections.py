@@ -83,9 +83,13 @@ def opened(connection: Connection) -> Iterator[Connection]:
 
 
 @contextmanager
-def second_to(first: Connection) -> Iterator[Connection]:
-    """Keep a second connection open in this context, to the same one of the broker's URLs.  Raises the errors of the broker."""
-    connection = _with_timeouts(first.clone(), TIMEOUT_S)
+def to_same_redis(first: Connection) -> Iterator[Connection]:
+    """Keep a second connection open in this context, to the same one of the broker's URLs.  Raises the errors of Redis.
+
+    The app's timeouts do not apply, because a request that hangs for so long could outlast a lease.
+    """
+    timeouts = {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": TIMEOUT_S}
+    connection = _with_timeouts(first.clone(transport_options=first.transport_options | timeouts), TIMEOUT_S)
     try:
         connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
         yield connection

@@ -11,7 +11,8 @@ A message can have copies only if
 
 - the broker marks it as redelivered,
 - workers have kept it for a good part of the visibility timeout (`HELD_PART`),
-- with `coord_redeliver_after`, its worker has renewed half a period late, or has lost its connection, since the message arrived,
+- with `coord_redeliver_after`, its worker has renewed half a period late since the message arrived, or has lost its connection,
+  or is shutting down,
 - it was parked, because it may be parked, or sent to the broker, twice (`parking.py`),
 - a worker has sent it back to the broker, because that worker may have died before it acknowledged the original,
 - a publisher has sent its task again, because the message may be lost (`sent_again.py`),

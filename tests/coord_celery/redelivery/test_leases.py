@@ -9,7 +9,9 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
+from coord_celery import connections
 from coord_celery.adapter import redis_leases
+from coord_celery.adapter.pools import Pool
 from coord_celery.adapter.redis_leases import Lease, LeaseStore
 from coord_celery.pool.shared_state import Renewals
 from coord_celery.redelivery import renewing
@@ -195,6 +197,23 @@ def test_message_that_cannot_be_restored_is_not_dropped(new_worker, redis_client
     assert warning in caplog.text
 
 
+def test_restorer_that_redis_refuses_gives_way(new_worker, queued, redis_client, prefix):
+    worker = new_worker()
+    worker.hold(1)
+    redis_client.set(f"{prefix}q", "text")
+    restore(worker)
+    redis_client.delete(f"{prefix}q")
+    restore(worker)
+    assert queued() == [1]
+
+
+@pytest.mark.parametrize("timeout_s", [None, 120])
+def test_renewals_time_out_whatever_the_app_sets(redis_socket, timeout_s):
+    first = Connection(f"redis+socket://{redis_socket}", transport_options={"socket_timeout": timeout_s})
+    with connections.to_same_redis(first) as second:
+        assert second.default_channel.pool.connection_kwargs["socket_timeout"] == connections.TIMEOUT_S
+
+
 def test_visibility_timeout_restarts_only_for_messages_that_celery_holds(new_worker, redis_client, prefix):
     class Request(SimpleNamespace):
         __hash__ = object.__hash__
@@ -209,7 +228,7 @@ def test_visibility_timeout_restarts_only_for_messages_that_celery_holds(new_wor
         for start, is_acknowledged in ((None, False), (1, True), (1, False))
     ]
     before = {request: score(request) for request in requests}
-    renewer = renewing.Renewer("worker", 3600, Renewals(), pool_has_queue=False)
+    renewer = renewing.Renewer("worker", 3600, Renewals(), Pool.PROCESSES)
     renewer.on_connected(worker.store, new_worker(visibility_s=0.1).store)
     try:
         for request in reversed(requests):

@@ -7,6 +7,7 @@ import subprocess
 import time
 from collections import namedtuple
 
+import celery
 import kombu
 import pytest
 import redis
@@ -197,7 +198,7 @@ def test_guarded_tasks_run_once_if_a_frozen_worker_comes_back(make_shop, broker,
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "eventlet"])
 def test_each_task_runs_once_after_a_restart_of_redis(make_shop, broker, pool):
-    shop = make_shop()
+    shop = make_shop(visibility_s=90)
     is_green = pool in ("gevent", "eventlet")  # a full pool of greenlets blocks the consumer
     shop.start_worker("-P", pool, "-c", "3" if is_green else "1")
     gate = shop.gate()
@@ -215,8 +216,31 @@ def test_each_task_runs_once_after_a_restart_of_redis(make_shop, broker, pool):
     assert logged(shop, f" {2 if pool == 'prefork' else 1} message(s)")
     shop.open_gate(gate)
     wait_for(shop, "end", "running", "prefetched", "countdown")
-    broker.wait_empty()
+    if pool == "prefork" and celery.VERSION < (5, 6):  # Celery never acknowledges the running task, so its timeout must pass
+        until(lambda: broker.client.zcount("unacked_index", 0, time.time() - 50) == 1, "its timeout is not restarted")
+    else:
+        broker.wait_empty()
     assert sorted(names(shop, "start")) == ["countdown", "prefetched", "running"]
+
+
+@pytest.mark.slow
+def test_singleton_task_that_ends_in_a_warm_shutdown_does_not_run_again_after_the_kill(make_shop, broker):
+    """The pool of threads acknowledges it only when all tasks have ended."""
+    shop = make_shop()
+    worker = shop.start_worker("-P", "threads", "-c", "2", "-l", "debug")
+    short, long = shop.gate(), shop.gate()
+    send(shop, "singleton", "short", short)
+    send(shop, "late", "long", long)
+    wait_for(shop, "start", "short", "long")
+    worker.process.terminate()
+    until(lambda: logged(shop, "Stopping Pool"), "the worker waits for its tasks")
+    shop.open_gate(short)
+    until(lambda: run_records(shop), "the run is recorded")
+    worker.kill()
+    shop.open_gate(long)
+    shop.start_worker("-c", "1")
+    broker.wait_empty()
+    assert sorted(names(shop, "start")) == ["long", "long", "short"]
 
 
 @pytest.fixture

@@ -293,6 +293,11 @@ class LeaseStore:
         done = set(self._run(_RESTORE, lease, expired_at, push, json.dumps(rows), more_keys=list(queues)))
         return [message for message in batch if message.tag.encode() in done]
 
+    def give_way(self, lease: Lease) -> None:
+        """Let another worker become the restorer of the lease."""
+        *_, restorer_key = self._keys_of(lease)
+        self._client.delete(restorer_key)
+
     def _route(self, exchange: str, routing_key: str) -> set[str]:
         """Return the queues of a message.  Kombu's own lookup takes each exchange for direct that this worker has not declared."""
         if not exchange:

@@ -301,6 +301,11 @@ def was_given_to_pool(request: Any) -> bool:
     return request._apply_result is not None
 
 
+def is_result_awaited(request: Any) -> bool:
+    """Prefork pool: return whether the pool will report the task's end.  Celery 5.5 forgets all tasks with a lost connection."""
+    return was_given_to_pool(request) and request._apply_result() is not None
+
+
 def has_started(request: Any) -> bool:
     """Return whether the pool has started the request's task, which may have ended since."""
     return request.time_start is not None

@@ -61,7 +61,7 @@ class _Header(IntEnum):
 class _Renewal(IntEnum):
     #: When the next renewal counts as late.  0: the worker has no lease in Redis.
     LATE_AT_MS = 0
-    #: The last time at which a renewal was late, or the connection was lost.
+    #: The last time at which a renewal was late, the connection was lost, or a shutdown began.
     LAPSED_AT_MS = 1
     LENGTH = 2
 

@@ -6,7 +6,7 @@ from typing import Any
 from celery import bootsteps
 
 from coord_celery import connections
-from coord_celery.adapter.pools import Pool, pool_of
+from coord_celery.adapter.pools import pool_of
 from coord_celery.adapter.redis_leases import LeaseStore, keeps_unacknowledged
 from coord_celery.adapter.releases import OF_REDELIVERY, require
 from coord_celery.adapter.steps import TASKS_STEP, insert_first
@@ -41,8 +41,7 @@ class RenewerStep(bootsteps.StartStopStep):  # type: ignore[misc]
             return
 
         require(app, OF_REDELIVERY)
-        has_queue = pool_of(consumer.controller) is Pool.THREADS
-        app.coord_renewer = Renewer(consumer.hostname, period_s, app.coord_link.renewals(), pool_has_queue=has_queue)
+        app.coord_renewer = Renewer(consumer.hostname, period_s, app.coord_link.renewals(), pool_of(consumer.controller))
 
     def shutdown(self, consumer: Any) -> None:
         renewer, consumer.app.coord_renewer = consumer.app.coord_renewer, None
@@ -64,7 +63,7 @@ class LeaseStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if not keeps_unacknowledged(channel):
             raise misconfigured("coord_redeliver_after does not work with ack_emulation=False; remove one", consumer.app.conf)
 
-        with connections.second_to(consumer.connection) as connection:
+        with connections.to_same_redis(consumer.connection) as connection:
             thread_store = LeaseStore(connection.default_channel)
         store = LeaseStore(channel)
         try:
@@ -74,7 +73,10 @@ class LeaseStep(bootsteps.StartStopStep):  # type: ignore[misc]
             raise misconfigured(problem, consumer.app.conf) from None
 
     def stop(self, consumer: Any) -> None:
-        """In a shutdown, the worker keeps its lease.  Kombu restores its messages at the end, even if others have them by then."""
         renewer = consumer.app.coord_renewer
-        if renewer is not None and consumer.blueprint.state == bootsteps.RUN:
+        if renewer is None:
+            return
+        if consumer.blueprint.state == bootsteps.RUN:
             renewer.on_connection_lost()
+        else:
+            renewer.on_shutdown()

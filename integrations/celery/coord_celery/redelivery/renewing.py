@@ -17,8 +17,9 @@ from dataclasses import dataclass
 from queue import Empty
 from typing import Any, TypeVar
 
+from coord_celery.adapter.pools import Pool
 from coord_celery.adapter.redis_leases import BATCH_MESSAGES_MAX, Lease, LeaseStore, is_broadcast
-from coord_celery.adapter.request import has_started, is_running, was_given_to_pool
+from coord_celery.adapter.request import has_started, is_result_awaited, is_running, was_given_to_pool
 from coord_celery.connections import TIMEOUT_S
 from coord_celery.messages import REDELIVERIES_HEADER
 from coord_celery.pool.shared_state import Renewals
@@ -48,15 +49,6 @@ class _Delivery:
     refreshed_s: float
     has_lost_connection: bool = False
 
-    @property
-    def is_held(self) -> bool:
-        """Whether Celery is still going to acknowledge or reject the message."""
-        if is_running(self.request):
-            return True
-        if self.request.acknowledged:  # the event loop has yet to send the acknowledgement, or it was lost with the connection
-            return not self.has_lost_connection
-        return not has_started(self.request)
-
 
 class Renewer:
     """The lease of one worker.  The consumer's thread calls the public methods."""
@@ -65,11 +57,10 @@ class Renewer:
     _consumer_store: LeaseStore
     _thread_store: LeaseStore
 
-    def __init__(self, worker: str, period_s: float, renewals: Renewals, *, pool_has_queue: bool) -> None:
-        """`pool_has_queue`: prefetched tasks wait inside the pool, which still runs them after a lost connection."""
+    def __init__(self, worker: str, period_s: float, renewals: Renewals, pool: Pool) -> None:
         self._lease = Lease.new(worker, period_s)
         self._renewals = renewals
-        self._pool_has_queue = pool_has_queue
+        self._pool = pool
         self._places = itertools.count()
         self._arrivals: deque[_Delivery] = deque()
         self._log = ThrottledLog()
@@ -97,6 +88,13 @@ class Renewer:
         self._consumer_store.let_closed_channel_acknowledge()
         self._renewals.record_lapse()
         self._lease = Lease.new(self._lease.worker, self._lease.period_s)
+
+    def on_shutdown(self) -> None:
+        """Keep the lease, because kombu restores all messages at the end, even if other workers have them by then.
+
+        Some pools acknowledge nothing until that end.  So a kill would also bring back the tasks that finish from now on.
+        """
+        self._renewals.record_lapse()
 
     def on_received(self, request: Any) -> None:
         """Add the message of a request to the lease."""
@@ -159,8 +157,8 @@ class Renewer:
 
         stale_s = time.monotonic() - _REFRESH_PART * store.visibility_timeout_s
         stale = [delivery for delivery in self._deliveries if delivery.refreshed_s <= stale_s]
-        self._refresh(store, lease, [delivery for delivery in stale if delivery.is_held])
-        self._prune(store, lease, [delivery for delivery in stale if not delivery.is_held])
+        self._refresh(store, lease, [delivery for delivery in stale if self._is_held(delivery)])
+        self._prune(store, lease, [delivery for delivery in stale if not self._is_held(delivery)])
 
     def _update_deliveries(self) -> None:
         """Add the new deliveries, and keep only the tags of those that are acknowledged."""
@@ -200,7 +198,18 @@ class Renewer:
         """Return whether the task runs, has run or will run in this worker, although its connection is lost."""
         if is_running(request) or request.acknowledged:
             return True
-        return self._pool_has_queue and was_given_to_pool(request)
+        return self._pool is Pool.THREADS and was_given_to_pool(request)  # its prefetched tasks wait inside the pool
+
+    def _is_held(self, delivery: _Delivery) -> bool:
+        """Return whether Celery is still going to acknowledge or reject the message."""
+        request = delivery.request
+        if delivery.has_lost_connection and self._pool is Pool.PROCESSES:
+            return is_running(request) and is_result_awaited(request)
+        if is_running(request):
+            return True
+        if request.acknowledged:  # the event loop has yet to send the acknowledgement, or it was lost with the connection
+            return not delivery.has_lost_connection
+        return not has_started(request)
 
     def _refresh(self, store: LeaseStore, lease: Lease, deliveries: Sequence[_Delivery]) -> None:
         for batch in self._batches(store, deliveries):

@@ -95,6 +95,7 @@ class Restorer:
                 return
         except store.ResponseError as error:  # for example, this worker may not write to the queue
             self._log.warning("Redis refuses to restore the messages of the worker %s: %s", restoration.lease.worker, error)
+            store.give_way(restoration.lease)
         self._pending.popleft().log()
 
 
