@@ -37,6 +37,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
         "SPARE_HEADER": "coord_spare",
         "HELD_HEADER": "coord_held",
         "FORMER_HEADER": "coord_former",
+        "REDELIVERIES_HEADER": "coord_redeliveries",
         "PARKED_HEADER": "coord_called",
         "JOINED_HEADER": "coord_joined",
         "STAND_IN_HEADER": "coord_stands_in",
