@@ -341,6 +341,6 @@ def test_other_broker_logs_one_line(make_shop):
 @pytest.mark.parametrize(("transport", "error"), [({}, "may run its scripts"), ({"ack_emulation": False}, "ack_emulation")])
 def test_worker_does_not_start_if_it_cannot_have_a_lease(make_shop, broker, transport, error):
     broker.client.execute_command("ACL", "SETUSER", "default", "-time")
-    shop = make_shop(transport=transport)
+    shop = make_shop(transport=transport, worker_enable_remote_control=False)  # kombu needs TIME for it, and could fail first
     assert shop.start_worker("-c", "1", ready=False).process.wait(90) != 0
     assert any(error in line for line in logged(shop, "ImproperlyConfigured"))
