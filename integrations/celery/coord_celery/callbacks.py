@@ -16,6 +16,7 @@ from coord_celery.adapter.sending import Send
 from coord_celery.adapter.tracer import Tracer, wrap_tracer
 from coord_celery.copies import acknowledge_former
 from coord_celery.definition.declaration import check_plain
+from coord_celery.definition.stacked import log_if_stacked
 from coord_celery.events.calls import calls
 from coord_celery.events.observer import Observer
 from coord_celery.events.recorder import Recording
@@ -92,6 +93,7 @@ def prepare(
     """Prepare a task at the start of a worker.  `records`: whether the worker records events."""
     record, observe = Recording.of if records else None, None if observer is None else observer.observe
     wrap_tracer(task, trace)
+    log_if_stacked(task)
     if isinstance(task, GuardedTask):
         hooks.install(type(task))  # the program may have replaced a hook of the class since Celery bound the task
         duties = Duties(defers_ack, pool_processes if defers_ack else None, keeps_result, record, observe)

@@ -78,10 +78,10 @@ def _wait_for_rates(run: Run, deadline: float) -> Outcome | None:
 
 
 def _is_item_of_map(run: Run) -> bool:
-    if not run.task._coord_link.eager:
-        return True  # without `coord_eager`, only items of a map get here
     caller = run.task.app.current_worker_task
-    return caller is not None and caller.name in MAP_TASKS
+    if caller is None:  # without `coord_eager`, that means that a `__call__` has moved the item to another thread
+        return not run.task._coord_link.eager
+    return caller.name in MAP_TASKS
 
 
 def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:

@@ -15,7 +15,7 @@ Usually `before_start` starts the run.  It is deferred, together with the task's
 
 Direct calls, `sync_user(7)` instead of `sync_user.delay(7)`, are plain function calls, as in Celery.  They take the lock only with
 the setting `coord_eager`, and for `sync_user.map(...)`, `starmap` and `chunks`: these are published, and then one task calls the
-other for each item.
+other for each item.  The same goes for a task below `@app.task` (`definition/stacked.py`).
 """
 
 import contextlib
@@ -32,6 +32,7 @@ from celery.exceptions import ImproperlyConfigured, Reject, Retry
 from coord_celery.adapter.request import DELIVERY
 from coord_celery.adapter.tracer import Tracer, attach, drop_traceback_of_ignore
 from coord_celery.definition.call_key import PassedOn, key_of_call
+from coord_celery.definition.stacked import name_of_guarded_body
 from coord_celery.errors import LockLost
 from coord_celery.link import Role
 from coord_celery.messages import OBSERVED
@@ -381,9 +382,11 @@ def _takes_lock_directly(task: Guarded) -> bool:
     if task._coord_link.eager:
         return True
     caller = task.app.current_worker_task
-    if caller is None:
+    if caller is None or caller.request.is_eager:
         return False
-    if caller.request.is_eager or caller.name == task.name:
+    if current(task) is None and name_of_guarded_body(caller) == task.name:
+        return True
+    if caller.name == task.name:
         return False
     if caller.name in direct_calls.MAP_TASKS:
         return True
