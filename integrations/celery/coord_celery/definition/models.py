@@ -1,4 +1,4 @@
-"""Lets the function or template in `key` use the models that a task with `pydantic=True` gets.
+"""Lets `key`, `cost`, `limit` and `rate_limit` use the models that a task with `pydantic=True` gets.
 
 Celery sends a dict in place of a model, and the worker makes a model of it before it calls the body.  The key is calculated from
 the same dict on both sides, with Celery's own conversion.  So a key can use an argument like the body does: `{order.id}`.  A key

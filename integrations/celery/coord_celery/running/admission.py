@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import cast
 
+from celery.exceptions import Ignore, Retry
+
 from coord_celery.copies import has_lease_lapsed, is_redelivered, run_record_path
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
@@ -66,6 +68,11 @@ _HOLDERS_READ_MAX = 100
 _EARLY_REQUEUES_MAX = 5
 #: A task that has gone back to the broker this often, for example because it is too large to be parked, stops giving way to others.
 _REQUEUES_BEHIND_MAX = 3
+#: An error in a key or limit function fails a task that has gone back to the broker this often.
+_REQUEUES_AFTER_ERROR_MAX = 8
+
+#: The errors that mean that the cluster is unavailable.
+_OUTAGE_ERRORS = (errors.RetryableError, errors.OutcomeUnknown, errors.LostError)
 
 #: If a turn comes too early for a rate, its process sleeps for at most this many seconds, and this share of the task's time limit.
 _SLEEP_S_MAX = 1.0
@@ -90,7 +97,7 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
         if not run.demand.key:
             raise  # the task's own function has raised it
         return requeue(run.options, SingletonConflict(run.key, reason=f"the task cannot wait in the cluster: {error}"))
-    except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
+    except _OUTAGE_ERRORS as error:
         return requeue(run.options, CoordUnavailable(run.key, reason=str(error)))
     finally:
         arrival_order.finish(run.request)
@@ -99,8 +106,9 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
 def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
     if (outcome := debouncing.check(run)) is not None:
         return outcome
+    if (outcome := _identify(run)) is not None:
+        return outcome
 
-    run.identify()
     run.connection = run.task._coord_link.connection()
     if (outcome := _check_duplicate(run)) is not None:
         return outcome
@@ -109,6 +117,38 @@ def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
     if outcome is not RUN:
         return outcome
     return _check_under_lock(run)
+
+
+def _identify(run: Run) -> Outcome | None:
+    """Calculate the key and the needs.  If a function of the task raises an error, return a requeue, or raise the error.
+
+    A call that fails here uses no limit, so the next one gets its turn at once.  A short error would fail a whole backlog.
+    """
+    try:
+        run.identify()
+    except (errors.UnsupportedVersion, *_OUTAGE_ERRORS):
+        raise  # the function uses the cluster, and `admit` handles these errors
+    except Exception as error:
+        if not _is_requeued_after(run, error):
+            raise
+        reason = f"a function for its key or its limits has raised {type(error).__name__}"  # the error's text may have a password
+        outcome = requeue(run.options, SingletonConflict(run.key, reason=reason))
+        return replace(outcome, gives_up_turn=True)
+    return None
+
+
+def _is_requeued_after(run: Run, error: Exception) -> bool:
+    """Whether the message has waited, has requeues left, and Celery would retry this error of a body."""
+    requeues = run.headers.get(ATTEMPT_HEADER, 0)
+    has_waited = run.parked_header is not None or requeues > 0
+    if run.is_call or not has_waited:
+        return False
+    if requeues >= _REQUEUES_AFTER_ERROR_MAX:
+        return False
+    never_retried = (Ignore, Retry, *getattr(run.task, "dont_autoretry_for", ()))
+    if isinstance(error, never_retried):
+        return False
+    return isinstance(error, tuple(getattr(run.task, "autoretry_for", ())))
 
 
 def _admit_from_broker(run: Run) -> Outcome:

@@ -125,7 +125,8 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
     task = run.task
     attempt = int(run.headers.get(ATTEMPT_HEADER, 0)) + 1
     results.store_waiting(run, outcome)
-    if outcome.other not in (None, run.task_id):  # the task that it waits for may itself be waiting for this turn to end
+    waits_for_other = outcome.other not in (None, run.task_id)  # that task may itself be waiting for this turn to end
+    if waits_for_other or outcome.gives_up_turn:
         with suppress(errors.CoordError):
             for key in turn_keys(run.headers):
                 parking.unpark(task, key)

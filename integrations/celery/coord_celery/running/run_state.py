@@ -64,6 +64,7 @@ class Guarded(Keyed, Protocol):
     def _of_run(self, run: "Run | None") -> Self: ...
     def _coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None: ...
     def _coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int: ...
+    def _coord_with_models(self, function: Callable[[Any, Any], _T], args: Any, kwargs: Any) -> _T: ...
 
 
 class Phase(Enum):
@@ -152,9 +153,15 @@ class Run:
 
         uses = [self._use_of(each) for each in options.limits]
         route = queue_of(task.app, delivery_info) or delivery_info.get("routing_key")
-        limit = options._limit_of(self.call)
-        rate = options._rate_of(self.call)
+        limit = self._value_of("limit", options._limit_of)
+        rate = self._value_of("rate_limit", options._rate_of)
         self.demand = demand_of(options, task.name, self.key, limit, uses, str(route), rate=rate)
+
+    def _value_of(self, option: str, evaluate: Callable[[Call], _T]) -> _T:
+        """Return the value of an option for this call.  Only a function needs the models, whose validation takes time."""
+        if not callable(getattr(self.options, option, None)):
+            return evaluate(self.call)
+        return self.task._coord_with_models(lambda args, kwargs: evaluate((args, kwargs)), *self.call)
 
     def _use_of(self, limit: Limit) -> Use:
         key = self._apply(self.task._coord_limit_key, limit)

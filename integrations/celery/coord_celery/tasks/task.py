@@ -292,13 +292,18 @@ class GuardedTask(Task):  # type: ignore[misc]
     def _coord_apply(self, function: Callable[[Any, Any], _T], args: Any, kwargs: Any, *, with_models: bool = True) -> _T:
         """Call `function(args, kwargs)` with the arguments as the body gets them."""
         args, kwargs = as_sent(self, args or (), kwargs or {})
-        if self._coord_models is None or not with_models:
+        if not with_models:
+            return function(args, kwargs)
+        return self._coord_with_models(function, args, kwargs)
+
+    def _coord_with_models(self, function: Callable[[Any, Any], _T], args: Any, kwargs: Any) -> _T:
+        """Call `function(args, kwargs)`.  With `pydantic=True`, a dict that stands for a model gets the model's attributes."""
+        if self._coord_models is None:
             return function(args, kwargs)
         try:
             return function(*self._coord_models(args, kwargs))
         except Exception:
-            # Try again with the plain arguments, because the key may call a dict method that an attribute of the Pydantic model
-            # hides.
+            # Try again with the plain arguments, because the function may call a dict method that the model hides.
             with contextlib.suppress(Exception):
                 return function(args, kwargs)
             raise
