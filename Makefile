@@ -207,6 +207,7 @@ test-bench: setup deps ## run each benchmark briefly, to see that it works
 	$(BIN)/python -m bench.reconnects --tls --sessions 4 --attached 8
 	$(BIN)/python -m bench.waiting --warm-up 10 --keys 10
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5'
+	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --production'
 
 mutants: setup deps-more ## put known bugs back in and check that the tests find them: BUG=n tries one
 	$(BIN)/python -m tests.mutants $(if $(BUG),--bug $(BUG))

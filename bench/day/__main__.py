@@ -16,6 +16,7 @@ from bench.day.plan import Plan
 from bench.day.report import print_report
 from bench.peers.install import TREE
 from scripts import deps
+from tests.coord_celery.manual import production_settings
 
 _BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ"}
 _DRAIN_S_MAX = 300
@@ -24,21 +25,27 @@ _STALL_S = 90
 _POLL_INTERVAL_S = 1
 
 
-def run_day(target: Path, *, folder: Path, broker: str, minutes: float) -> None:
+def run_day(target: Path, *, folder: Path, broker: str, minutes: float, is_production: bool) -> None:
     folder.mkdir(parents=True)
     journal_path = folder / JOURNAL
     installed = release.install(target, folder=folder)
     _say(f"coord {installed.version} from {target}; logs and journal: {folder}")
+    title = f"{installed.version}, {_BROKERS[broker]}"
+    settings: dict[str, object] = {}
+    if is_production:
+        title += ", production"
+        settings = {**production_settings(_BROKERS[broker]), "task_acks_late": True}
+        _say(f"settings: {settings}")
     with ExitStack() as cleanup:
         deployment = Deployment(installed, folder=folder, cleanup=cleanup)
-        deployment.start(broker=broker)
+        deployment.start(broker=broker, settings=settings)
         console_url = f"http://{deployment.console_address}/"
         _say(f"the console is at {console_url}; log in with the text of {folder / 'url'}")
 
         index_before = deployment.commit_index()
         bytes_before = deployment.written_bytes_by_pid()
         with headlines.watching(console_url, login=deployment.cluster_url, journal_path=journal_path):
-            _follow_plan(deployment, minutes=minutes, journal_path=journal_path)
+            _follow_plan(deployment, minutes=minutes, kills_worker=is_production, journal_path=journal_path)
         _say("waiting for the remaining calls")
         end_s = time.time()
         waiting = _drain(deployment, journal_path=journal_path)
@@ -46,7 +53,7 @@ def run_day(target: Path, *, folder: Path, broker: str, minutes: float) -> None:
         bytes_after = deployment.written_bytes_by_pid()
         survivors = bytes_before.keys() & bytes_after.keys()
         totals = Totals(
-            title=f"{installed.version}, {_BROKERS[broker]}",
+            title=title,
             last_call_s=end_s,
             at_s=time.time(),
             log_entries=deployment.commit_index() - index_before,
@@ -57,11 +64,13 @@ def run_day(target: Path, *, folder: Path, broker: str, minutes: float) -> None:
         append(totals, journal_path)
 
 
-def _follow_plan(deployment: Deployment, *, minutes: float, journal_path: Path) -> None:
+def _follow_plan(deployment: Deployment, *, minutes: float, kills_worker: bool, journal_path: Path) -> None:
     plan = Plan(minutes)
     deployment.start_publisher(minutes=minutes)
     day_start_s = time.time()
     disruptions = [("deploy", plan.deploy_at_s, deployment.deploy), ("kill", plan.kill_at_s, deployment.kill_leader)]
+    if kills_worker:
+        disruptions.append(("worker kill", plan.worker_kill_at_s, deployment.kill_worker))
     for kind, at_s, disrupt in disruptions:
         while time.time() < day_start_s + at_s:
             deployment.check_processes()
@@ -101,6 +110,7 @@ def main() -> None:
     parser.add_argument("targets", metavar="TARGET", type=Path, nargs="*", default=[TREE], help="wheel or checkout (default: this)")
     parser.add_argument("--broker", choices=_BROKERS, default="redis", help="default: %(default)s")
     parser.add_argument("--minutes", type=float, default=10, help="how long calls are sent (default: %(default)s)")
+    parser.add_argument("--production", action="store_true", help="use the recommended settings and acks_late; kill a worker")
     parser.add_argument("--install", action="store_true", help="install RabbitMQ with apt, if it is needed and missing")
     options = parser.parse_args()
     if options.minutes <= 0:
@@ -118,7 +128,7 @@ def main() -> None:
     for target in options.targets:
         folder = TREE / "build" / "day" / time.strftime("%Y%m%d-%H%M%S")
         try:
-            run_day(target, folder=folder, broker=options.broker, minutes=options.minutes)
+            run_day(target, folder=folder, broker=options.broker, minutes=options.minutes, is_production=options.production)
         except KeyboardInterrupt:
             sys.exit("interrupted")
         folders.append(folder)

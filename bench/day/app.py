@@ -1,5 +1,6 @@
-"""The application: one queue, Celery's default settings, and events.  Each task sleeps, and records its run in the journal."""
+"""The application: one queue, events, and the settings in DAY_SETTINGS.  Each task sleeps, and records its run in the journal."""
 
+import json
 import logging
 import os
 import random
@@ -24,6 +25,7 @@ app.conf.beat_schedule = {
     "poll the inbox": {"task": "periodic", "schedule": 10},
     "clean up": {"task": "periodic", "schedule": 60},
 }
+app.conf.update(json.loads(os.environ["DAY_SETTINGS"]))
 init_app(app)
 
 
@@ -35,7 +37,7 @@ def work(name: str, duration_s: float) -> None:
     retries = current_task.request.retries
     has_failed = random.Random(f"{name}/{retries}").random() < _FAILURE_SHARE
     start_s = time.time()
-    append(Started(name, retries=retries, at_s=start_s))
+    append(Started(name, retries=retries, at_s=start_s, worker=current_task.request.hostname))
     time.sleep(duration_s)
     append(Ended(name, start_s=start_s, end_s=time.time(), has_failed=has_failed))
     if duration_s > _SLOW_S:
@@ -87,8 +89,14 @@ limited_task(app, name="push", limits=[repository, Limit("server", limit=5)], **
 
 
 def record_receipt(request: Any, **_: Any) -> None:
-    if "name" in request.kwargs:
-        append(Received(request.kwargs["name"], worker=request.hostname, at_s=time.time()))
+    receipt = Received(
+        request.kwargs.get("name", request.id),  # a periodic call is named by its id
+        worker=request.hostname,
+        at_s=time.time(),
+        due_s=request.eta.timestamp() if request.eta else 0,
+        is_redelivered=bool(request.delivery_info.get("redelivered")),
+    )
+    append(receipt)
 
 
 def record_periodic_call(sender: str, headers: dict[str, Any], **_: Any) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import redis
 
 from bench.day import plan
+from bench.day.journal import JOURNAL, WorkerKilled, append
 from bench.day.release import Release, clean_environment
 from bench.peers.install import ROOT
 from bench.peers.redis import Redis
@@ -27,7 +28,7 @@ from tests.support.waiting import TIMEOUT_S, until
 _NODES = ("n1", "n2", "n3")
 _COORD = ("-m", "coord_core.cli.main")
 _CELERY = ("-m", "celery", "-A", "bench.day.app")
-#: How long the killed node stays down.
+#: How long a killed node or worker stays down.
 _RESTART_DELAY_S = 5
 
 
@@ -43,7 +44,8 @@ class Deployment:
         self.console_address = self._reserve_address()
         self.cluster_url = ""
 
-    def start(self, *, broker: str) -> None:
+    def start(self, *, broker: str, settings: dict[str, object]) -> None:
+        self._environment["DAY_SETTINGS"] = json.dumps(settings)
         self._start_broker(broker)
         self._cleanup.callback(self._kill_all)
         self._start_cluster()
@@ -85,6 +87,14 @@ class Deployment:
         time.sleep(_RESTART_DELAY_S)
         self._start_node(leader)
         self._wait_for_cluster()
+
+    def kill_worker(self) -> None:
+        """Kill the first worker that the deploy has started, with its pool processes, and replace it as a supervisor would."""
+        name = "worker-b0"
+        self._kill(name)
+        append(WorkerKilled(f"celery@{name}", at_s=time.time()), self._folder / JOURNAL)
+        time.sleep(_RESTART_DELAY_S)
+        self._start_worker("worker-c0")
 
     def commit_index(self) -> int:
         return max(int(node["commit_index"]) for node in self._wait_for_cluster()["nodes"])

@@ -4,9 +4,10 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 
-from bench.day.journal import Call, Ended, Journal, Look, Period, Received, Started, Totals
+from bench.day.journal import Call, Ended, Journal, Look, Period, Received, Started, Totals, WorkerKilled
 
-#: A look belongs to the deploy or the kill until this long after its end.  It is the TTL of a worker's session.
+DISRUPTIONS = ("deploy", "kill", "worker kill")
+#: A look belongs to a disruption until this long after its end.  It is the TTL of a worker's session.
 MARGIN_S = 15
 
 
@@ -40,8 +41,48 @@ def lost(journal: Journal) -> set[str]:
     return {call.name for call in unfinished(journal) if call.sent_s < totals.last_call_s} - totals.waiting
 
 
+def killed_runs(journal: Journal) -> dict[Started, Ended]:
+    """Return the runs that the kill of their worker cut short, each with an end at that kill."""
+    kill_times = {kill.worker: kill.at_s for kill in journal.all(WorkerKilled)}
+    ended = {(run.name, run.start_s) for run in journal.all(Ended)}
+    found = {}
+    for start in journal.all(Started):
+        if (start.name, start.at_s) in ended:
+            continue
+        if start.worker in kill_times:
+            found[start] = Ended(start.name, start_s=start.at_s, end_s=kill_times[start.worker], has_failed=True)
+    return found
+
+
+def delays_after_kill(journal: Journal) -> dict[str, float]:
+    """Return the seconds from the kill to the next start, for each call that the killed worker had.
+
+    A countdown is no delay.  A call that neither starts again nor is finished counts until the end of the day.
+    """
+    [totals] = journal.all(Totals)
+    delays = {}
+    for kill in journal.all(WorkerKilled):
+        next_starts = {call.name: totals.at_s for call in unfinished(journal)}
+        next_starts |= {start.name: start.at_s for start in reversed(journal.all(Started)) if start.at_s > kill.at_s}
+        for receipt in _unacknowledged(journal, kill):
+            if receipt.name in next_starts:
+                delays[receipt.name] = next_starts[receipt.name] - max(kill.at_s, receipt.due_s)
+    return delays
+
+
+def _unacknowledged(journal: Journal, kill: WorkerKilled) -> list[Received]:
+    """Return the messages that a worker had at its kill.  A call that it had moved into the cluster is not redelivered."""
+    later_receipts = [receipt for receipt in journal.all(Received) if receipt.at_s > kill.at_s]
+    names = {receipt.name for receipt in later_receipts if receipt.is_redelivered}
+    names |= {start.name for start in killed_runs(journal)}
+    names |= lost(journal)
+    last_receipts = {receipt.name: receipt for receipt in journal.all(Received) if receipt.worker == kill.worker}
+    return [receipt for name, receipt in last_receipts.items() if name in names]
+
+
 def doubled(journal: Journal) -> set[str]:
-    starts = Counter((start.name, start.retries) for start in journal.all(Started))
+    killed = killed_runs(journal)
+    starts = Counter((start.name, start.retries) for start in journal.all(Started) if start not in killed)
     started_twice = {name for (name, _), count in starts.items() if count > 1}
     succeeded_twice = {name for name, count in succeeded(journal).items() if count > 1}
     return started_twice | succeeded_twice
@@ -63,7 +104,7 @@ def _holds(journal: Journal) -> list[tuple[Call, float, float]]:
     """Return from when to when calls had a lock, by start.  A workflow has it from its first step to its last."""
     calls = {call.name: call for call in journal.all(Call) if call.lock}
     runs_by_holder: dict[str | Ended, list[Ended]] = defaultdict(list)
-    for run in sorted(journal.all(Ended), key=lambda run: run.start_s):
+    for run in sorted([*journal.all(Ended), *killed_runs(journal).values()], key=lambda run: run.start_s):
         if run.name in calls:
             holder = calls[run.name].workflow or run
             runs_by_holder[holder].append(run)
@@ -124,8 +165,8 @@ def starts_per_s(journal: Journal, *, kind: str, within: list[Period] | None = N
 
 
 def split_looks(journal: Journal) -> tuple[list[Look], list[Look]]:
-    """Return the ordinary looks, and those during the deploy and the kill."""
-    disruptions = journal.periods("deploy", "kill")
+    """Return the ordinary looks, and those during the deploy and the kills."""
+    disruptions = journal.periods(*DISRUPTIONS)
     ordinary, disrupted = [], []
     for look in journal.all(Look):
         if any(period.contains(look.at_s, margin_s=MARGIN_S) for period in disruptions):

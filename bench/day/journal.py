@@ -35,12 +35,16 @@ class Received(Entry, frozen=True):
     name: str
     worker: str
     at_s: float
+    #: The end of the message's countdown, if it has one.
+    due_s: float = 0
+    is_redelivered: bool = False
 
 
 class Started(Entry, frozen=True):
     name: str
     retries: int
     at_s: float
+    worker: str = ""
 
 
 class Ended(Entry, frozen=True):
@@ -50,8 +54,13 @@ class Ended(Entry, frozen=True):
     has_failed: bool = False
 
 
+class WorkerKilled(Entry, frozen=True):
+    worker: str
+    at_s: float
+
+
 class Period(Entry, frozen=True):
-    """A span of time.  The journal has one for each "rush", the "deploy" and the "kill"."""
+    """A span of time.  The journal has one for each "rush", the "deploy", the leader's "kill" and the "worker kill"."""
 
     kind: str
     start_s: float
@@ -94,7 +103,7 @@ class Totals(Entry, frozen=True):
     waiting: frozenset[str]
 
 
-_DECODER = msgspec.json.Decoder(Call | Received | Started | Ended | Period | Look | Totals)
+_DECODER = msgspec.json.Decoder(Call | Received | Started | Ended | WorkerKilled | Period | Look | Totals)
 
 
 def append(entry: Entry, path: Path = JOURNAL) -> None:

@@ -19,6 +19,8 @@ _CYCLE_S = 300
 _DURATION_S_MAX = 20
 #: The phase of the deploy and of the kill.  Calls wait for both rates then.
 _DISRUPTION_PHASE = 0.58
+#: The phase in which a worker is killed.  Invoices hold all their permits then, and the rush is over.
+_WORKER_KILL_PHASE = 0.78
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +44,7 @@ class Plan:
         self._random = random.Random(1)
         self.deploy_at_s = self._times_of(phase=_DISRUPTION_PHASE)[0]
         self.kill_at_s = self._times_of(phase=_DISRUPTION_PHASE)[-1]
+        self.worker_kill_at_s = self._times_of(phase=_WORKER_KILL_PHASE)[-1]
         #: The start and end of the times in which plain tasks alone need all processes.
         self.rushes = list(zip(self._times_of(phase=0.2), self._times_of(phase=0.4), strict=True))
 

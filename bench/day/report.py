@@ -52,6 +52,7 @@ def _column(journal: Journal) -> dict[str, str]:
         "small tenant's longest wait, messages": _wait(journal, kind="send_message/small", quantile=1),
         "wait of plain tasks, median": _wait(journal, kind="plain", quantile=0.5),
         "wait of plain tasks, p99": _wait(journal, kind="plain", quantile=0.99),
+        "longest delay of the killed worker's tasks": _delay_after_kill(journal),
         "log entries a task": f"{totals.log_entries / max(tasks, 1):.2f}",
         "kB that a node writes a task": f"{totals.written_bytes / 1000 / max(tasks, 1):.1f}",
         "green headlines": _share(len(green), of=ordinary),
@@ -68,6 +69,13 @@ def _wait(journal: Journal, *, kind: str, quantile: float) -> str:
     return f"{seconds[math.ceil(quantile * len(seconds)) - 1]:.2f} s"
 
 
+def _delay_after_kill(journal: Journal) -> str:
+    delays = evaluation.delays_after_kill(journal)
+    if not delays:
+        return "-"
+    return f"{max(delays.values()):.2f} s (of {len(delays)}; {len(evaluation.killed_runs(journal))} running)"
+
+
 def _share(count: int, *, of: list[Look]) -> str:
     if not of:
         return "-"
@@ -78,10 +86,12 @@ def _details(journal: Journal) -> Iterator[str]:
     for row, names in _faults(journal).items():
         if names:
             yield f"{row}, such as: {', '.join(sorted(names)[:_NAMES_SHOWN])}"
+    if killed := evaluation.killed_runs(journal):
+        yield f"runs that were killed with their worker: {', '.join(start.name for start in killed)}"
     ordinary, disrupted = evaluation.split_looks(journal)
     yield from _counted("headlines that were not green", _not_green(ordinary))
     yield from _counted("warnings below the headline", [warning for look in ordinary for warning in look.warnings])
-    lengths = " and ".join(f"the {period.kind} ({period.length_s:.0f} s)" for period in journal.periods("deploy", "kill"))
+    lengths = " and ".join(f"the {period.kind} ({period.length_s:.0f} s)" for period in journal.periods(*evaluation.DISRUPTIONS))
     yield from _counted(f"not green in {lengths}, and for {evaluation.MARGIN_S} s after each", _not_green(disrupted))
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from bench.day import evaluation
 from bench.day.headlines import read_page
-from bench.day.journal import JOURNAL, Call, Ended, Journal, Look, Period, Received, Started, Totals, append
+from bench.day.journal import JOURNAL, Call, Ended, Journal, Look, Period, Received, Started, Totals, WorkerKilled, append
 from bench.day.plan import Plan
 from bench.day.report import print_report
 
@@ -56,6 +56,47 @@ def test_run_beyond_the_permits_of_its_lock_overlaps(permits, found):
     calls = [call(name, lock="x", permits=permits) for name in "abcde"]
     journal = day(*calls, *run("b", 2, 4), *run("c", 3, 5), *run("d", 6, 7), *run("a", 1, 9), *run("e", 9, 10))
     assert evaluation.overlapping(journal) == found
+
+
+def killed_run(name):
+    """A run from second 1 until its worker is killed at second 5."""
+    return [Received(name, "w1", 1), Started(name, retries=0, at_s=1, worker="w1"), WorkerKilled("w1", at_s=5)]
+
+
+def test_killed_run_that_is_repeated_is_no_fault_but_is_reported(tmp_path, capsys):
+    for entry in (call("a", lock="x"), *killed_run("a"), *run("a", 65, 66), totals()):
+        append(entry, tmp_path / JOURNAL)
+    print_report([tmp_path])
+    printed = capsys.readouterr().out
+    for fault in ("lost", "doubled", "overlapping"):
+        assert f"| calls {fault} | 0 |" in printed
+    assert "| longest delay of the killed worker's tasks | 60.00 s (of 1; 1 running) |" in printed
+    assert "killed with their worker: a" in printed
+
+
+def test_killed_run_that_is_not_repeated_is_lost():
+    journal = day(call("a"), *killed_run("a"))
+    assert evaluation.lost(journal) == {"a"}
+    assert evaluation.delays_after_kill(journal) == {"a": 95}
+
+
+@pytest.mark.parametrize(("start_s", "found"), [(4, {"b"}), (6, set())])
+def test_killed_run_has_its_lock_until_the_kill(start_s, found):
+    journal = day(call("a", lock="x"), call("b", lock="x"), *killed_run("a"), *run("b", start_s, 7))
+    assert evaluation.overlapping(journal) == found
+
+
+@pytest.mark.parametrize("other", [Ended("a", start_s=1, end_s=2), Started("a", retries=0, at_s=2, worker="w2")])
+def test_kill_excuses_no_run_that_had_ended_or_was_on_another_worker(other):
+    assert evaluation.doubled(day(call("a"), *killed_run("a"), other, *run("a", 65, 66))) == {"a"}
+
+
+def test_delay_after_a_kill_leaves_out_countdowns_and_calls_that_wait_in_the_cluster():
+    before = [Received("prefetched", "w1", 1), Received("countdown", "w1", 1, due_s=50), Received("parked", "w1", 1)]
+    after = [Received(name, "w2", 65, is_redelivered=True) for name in ("prefetched", "countdown")]
+    runs = [*run("prefetched", 66, 67), *run("countdown", 66, 67), Received("parked", "w2", 80), *run("parked", 80, 81)]
+    journal = day(*before, WorkerKilled("w1", at_s=5), *after, *runs)
+    assert evaluation.delays_after_kill(journal) == {"prefetched": 61, "countdown": 16}
 
 
 def test_runs_without_a_common_lock_do_not_overlap():
