@@ -25,9 +25,11 @@ ENVIRONMENT_PREFIX: Final = "COORD_"
 #: Settings whose values are never shown.
 HIDDEN: Final = frozenset({"token", "engine", "secret"})
 #: COORD_ variables that are not settings of a node.  They configure the command line or the client, or coord sets them for a
-#: command that runs under a lock, as a leader or as a group member.
+#: command that runs under a lock, as a leader, as a group member, for a message, or in a task of Celery or Airflow.
 OTHER_VARIABLES: Final = frozenset(
     {
+        "COORD_AIRFLOW_SECTION",
+        "COORD_CELERY_STATE",
         "COORD_CONFIG",
         "COORD_CONTEXT",
         "COORD_ELECTION_NAME",
@@ -35,14 +37,19 @@ OTHER_VARIABLES: Final = frozenset(
         "COORD_FENCING_TOKEN",
         "COORD_GROUP_NAME",
         "COORD_GUARD",
+        "COORD_KEY",
         "COORD_LOCK_NAME",
         "COORD_MEMBER",
         "COORD_NAMESPACE",
+        "COORD_OFFSET",
         "COORD_OUTPUT",
         "COORD_TIMEOUT",
+        "COORD_TOPIC",
         "COORD_URL",
     }
 )
+#: `coord topic subscribe` gives its command such a variable for each header of a message.
+_HEADER_PREFIX: Final = "COORD_HEADER_"
 #: Settings that exclude each other.  If a source with higher precedence sets a key, the listed settings from the environment or the
 #: config file are dropped.  For example, a container image can set a default `data_dir`, and a user can still set `engine`.
 _OVERRIDDEN_SETTINGS: Final = {
@@ -170,6 +177,8 @@ def _settings_from_file(path: Path | None, faults: list[str]) -> Iterator[tuple[
 def _settings_from_environment(environ: Mapping[str, str], faults: list[str]) -> Iterator[tuple[str, str, object]]:
     for variable, value in sorted(environ.items()):
         if not variable.startswith(ENVIRONMENT_PREFIX) or variable in OTHER_VARIABLES:
+            continue
+        if variable.startswith(_HEADER_PREFIX):
             continue
         rest = variable.removeprefix(ENVIRONMENT_PREFIX)
         key = rest.lower().replace("__", ".")

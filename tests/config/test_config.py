@@ -105,6 +105,12 @@ def test_foreign_variables_with_the_coord_prefix_are_ignored() -> None:
         "COORD_URL": "coord://h",
         "COORD_EPOCH": "3",  # set by `coord elect`, which may run a node
         "COORD_GUARD": "4711",
+        "COORD_CELERY_STATE": "/tmp/state",  # a task may start a node, too
+        "COORD_AIRFLOW_SECTION": "/tmp/section",
+        "COORD_TOPIC": "/deploys",  # set by `coord topic subscribe`
+        "COORD_OFFSET": "7",
+        "COORD_KEY": "shop",
+        "COORD_HEADER_BY": "ada",
         "COORD_LOCK_NAME": "/x",
         "COORD_SERVICE_HOST": "10.0.0.1",
         "COORD_SERVICE_PORT": "7400",
