@@ -73,6 +73,7 @@ def test_settings_table_in_the_docs_lists_every_setting():
         "coord_eager",
         "coord_hash_keys",
         "coord_key_prefix",
+        "coord_kill_programs",
         "coord_redeliver_after",
         "coord_safe_redis",
     }

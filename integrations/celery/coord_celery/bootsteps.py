@@ -5,6 +5,7 @@ and forks the watchdog.  The second one starts the threads that use the network,
 another thread has a lock, such as that of an import, never gets this lock.
 """
 
+import logging
 import os
 import shutil
 import sys
@@ -23,7 +24,7 @@ from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first
 from coord_celery.events.observer import Observer
 from coord_celery.link import AppLink
-from coord_celery.pool import time_limits
+from coord_celery.pool import programs, time_limits
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.pool.deferred_acks import AckPipe
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
@@ -32,6 +33,7 @@ from coord_celery.reports.configuration import ConfigurationReport
 from coord_celery.reports.outcomes import Batch
 from coord_celery.reports.reporter import Reporter
 from coord_celery.running.unstarted import on_revoke_received
+from coord_celery.setting_names import real_name
 from coord_celery.settings import Settings
 from coord_celery.signing import warn_of_unsigned
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
@@ -41,6 +43,8 @@ from coord_celery.worker.membership import Membership, WorkerInfo
 from coord_celery.worker.session import WorkerSession
 from coord_core.system import pidfds
 from coord_core.system.greenlets import patched_by
+
+logger = logging.getLogger("coord.celery")
 
 
 class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -73,6 +77,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, worker: Any) -> None:
         settings = self._link.settings  # if `coord_url` is not set, this stops the worker with an error message
         warn_of_unsigned(worker.app)
+        self._warn_if_programs_are_not_killed(worker.app.conf, settings)
         time_limits.pass_on(worker)
         if self._pool is Pool.PROCESSES:
             self._shared_state = _new_shared_state(settings.lease_margin_s)
@@ -97,6 +102,12 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._dispatcher = TaskDispatcher(worker.app, session)
         self._link.become_main_process(self._shared_state)
         worker.coord = self
+
+    def _warn_if_programs_are_not_killed(self, conf: Any, settings: Settings) -> None:
+        is_effective = settings.kills_programs and self._pool is Pool.PROCESSES
+        if conf.get("coord_kill_programs") and not is_effective:
+            setting = real_name(conf, "coord_kill_programs")
+            logger.warning("%s has no effect in this worker: it needs the prefork pool on Linux", setting)
 
     def _new_session(self, worker: Any, settings: Settings) -> WorkerSession:
         if self._pool is Pool.GREENLETS and patched_by():
@@ -140,6 +151,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._dispatcher.stop()
         if self._reporter is not None:
             self._reporter.stop()
+        if self._shared_state is not None:  # a cold shutdown has cut runs short, and the end of the session releases their locks
+            programs.kill_and_log(programs.marks_of(self._shared_state.occupied()), "the tasks that the shutdown has stopped")
         if self._session is not None:
             self._session.stop()
         if self._dispatcher is not None:

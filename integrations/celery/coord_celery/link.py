@@ -245,6 +245,14 @@ class PoolChildConnection:
         self._session = 0
         self._fences: list[LeaseFence] = []
         self._opening = threading.Lock()
+        self._claiming = threading.Lock()
+
+    def slot(self) -> Slot:
+        """Return the child's slot, which the first call claims."""
+        with self._claiming:
+            if self._slot is None:
+                self._slot = self._shared_state.claim()
+            return self._slot
 
     def client(self) -> Client:
         with self._opening:
@@ -300,9 +308,7 @@ class PoolChildConnection:
             raise
         attachment = client.session.attachment_id
         assert attachment is not None
-        if self._slot is None:
-            self._slot = self._shared_state.claim()
-        self._slot.attach(session, attachment)
+        self.slot().attach(session, attachment)
         self._write_on_lost_policy()
         self._client, self._session = client, session
 

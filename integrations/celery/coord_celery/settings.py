@@ -8,7 +8,8 @@
     coord_eager          take locks in `apply()`, with `task_always_eager` and in direct calls too (False)
 
 `signing.py` has the settings for signing keys, `safe_redis.py` has `coord_safe_redis`, `definition/call_key.py` has
-`coord_key_prefix`, and `definition/hashed_keys.py` has `coord_hash_keys`.  `redelivery/` explains `coord_redeliver_after`.
+`coord_key_prefix`, and `definition/hashed_keys.py` has `coord_hash_keys`.  `redelivery/` explains `coord_redeliver_after`, and
+`pool/programs.py` explains `coord_kill_programs`.
 
 The worker renews its session three times in a TTL.
 
@@ -22,6 +23,7 @@ import difflib
 import logging
 import math
 import os
+import sys
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -63,6 +65,7 @@ SETTINGS = (
     "coord_events_topic",
     "coord_hash_keys",
     "coord_key_prefix",
+    "coord_kill_programs",
     "coord_lease_margin",
     "coord_namespace",
     "coord_redeliver_after",
@@ -103,6 +106,8 @@ class Settings:
     events_topic: str = field(default="", compare=False)
     #: `coord_redeliver_after`; None if it is off.
     redeliver_after_s: float | None = field(default=None, compare=False)
+    #: Whether `coord_kill_programs` is on, and this system supports it.
+    kills_programs: bool = field(default=False, compare=False)
 
     @property
     def namespace(self) -> str:
@@ -134,6 +139,7 @@ class Settings:
             visibility_timeout_s=_visibility_timeout_s(app.conf),
             events_topic=str(app.conf.get("coord_events_topic") or ""),
             redeliver_after_s=_redeliver_after_s(app.conf),
+            kills_programs=_kills_programs(app.conf),
         )
 
 
@@ -248,6 +254,13 @@ def _redeliver_after_s(conf: Any) -> float | None:
             conf,
         )
     return period_s
+
+
+def _kills_programs(conf: Any) -> bool:
+    setting = conf.get("coord_kill_programs")
+    if setting not in (None, False, True):  # the text "False" must not turn it on
+        raise misconfigured(f"coord_kill_programs must be True or False, not {setting!r}", conf)
+    return bool(setting) and sys.platform == "linux"
 
 
 def _visibility_timeout_s(conf: Any) -> float:

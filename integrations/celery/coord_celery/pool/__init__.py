@@ -2,6 +2,8 @@
 
 - `shared_state`: the lease and the slots of the pool processes, in a memory-mapped file.
 - `watchdog`: stops pool processes before their lease ends.
+- `programs`: finds and kills the programs that a run has started.
+- `processes`: signals a process through a pidfd.
 - `deferred_acks`: lets a pool process have its message acknowledged when its task starts.
 - `arrival_order`: lets tasks request their lock in the order of their arrival.
 - `time_limits`: tells a pool process how long its task may take.

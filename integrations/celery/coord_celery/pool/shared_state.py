@@ -78,6 +78,8 @@ class _Slot(IntEnum):
     #: When to stop the child even if the lease is valid, because it also relies on a workflow's session (`workflows/holding.py`).
     #: 0: never.
     DEADLINE_NS = 5
+    #: The number of the run whose programs are killed if the child dies (`programs.py`).  0: none.
+    RUN_NUMBER = 6
     LENGTH = 8
 
 
@@ -269,6 +271,10 @@ class Slot:
     def fence(self) -> LeaseFence:
         return LeaseFence(self._words[_Slot.FENCE])
 
+    @property
+    def run_number(self) -> int:
+        return self._words[_Slot.RUN_NUMBER]
+
     def occupy(self, pid: int) -> None:
         """Child: claim the slot.  The pid is written last, because it marks the slot as claimed."""
         for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE, _Slot.DEADLINE_NS):
@@ -290,9 +296,14 @@ class Slot:
         """Child: set when its fence applies at the latest; 0 for no such time."""
         self._words[_Slot.DEADLINE_NS] = deadline_ns
 
+    def set_run_number(self, number: int) -> None:
+        """Child: set it before the run can start a program, and 0 at its end."""
+        self._words[_Slot.RUN_NUMBER] = number
+
     def free(self) -> None:
         """Main process: free the slot, when the child is dead and its locks are released."""
         self._words[_Slot.FENCE] = 0
+        self._words[_Slot.RUN_NUMBER] = 0
         self._words[_Slot.PID] = 0
 
     def fence_at_ns(self, lease: WorkerLease) -> int:

@@ -3,14 +3,10 @@
 A child that holds a lock is stopped at `lease end - margin`, so it is dead before the cluster can give the lock to another task.
 Both processes may signal the same child; a second signal is harmless.
 
-A pid may belong to a later process by the time the signal is sent.  So the code opens a pidfd, compares the start time of the
-process, and then sends the signal through the pidfd.  macOS has no pidfds, so there this module only checks whether a process with
-this pid exists: that is good enough for development.
-
 The watchdog is for the case that the main process hangs in C code or is stopped (SIGSTOP).  It is forked before the pool, and only
 reads deadlines from the shared state.  It has no connection, logs nothing, and takes no lock that another thread could have held at
 the fork.  When the main process ends, the watchdog kills children that still hold a lock, deletes the directory of the shared state
-and ends.
+and ends.  With `coord_kill_programs`, it also kills the programs of the children that it has stopped.
 
 It has its own terminal session (`setsid`), so that stopping the terminal's foreground group does not stop it.  It ignores the
 signals that shut a worker down, because tasks go on running during a warm shutdown.  These signals are blocked during the fork,
@@ -23,10 +19,13 @@ import select
 import shutil
 import signal
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+import threading
+import time
+from contextlib import suppress
 from typing import NoReturn
 
+from coord_celery.pool import programs
+from coord_celery.pool.processes import ProcessId
 from coord_celery.pool.shared_state import LeaseFence, SharedState, Slot, boottime_ns, process_started
 from coord_core.system import pidfds
 
@@ -35,6 +34,8 @@ LOST_SIGNAL = signal.SIGUSR2
 
 #: The longest time until the watchdog notices that a child holds a lock.
 POLL_INTERVAL_NS = 250_000_000
+#: How often the watchdog checks whether a stopped child has left programs, in seconds.
+_PROGRAMS_POLL_S = 0.1
 
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -61,13 +62,7 @@ def next_fence_ns(shared_state: SharedState, now_ns: int, longest_ns: int) -> in
 
 def send(slot: Slot, signum: int) -> bool:
     """Send a signal to exactly the slot's process; return False if it has ended."""
-    if sys.platform == "linux":
-        with opened(slot.pid, slot.started) as pidfd:
-            if pidfd is not None:
-                pidfds.send_signal(pidfd, signum)
-            return pidfd is not None
-    else:
-        return is_running(slot) and _kill(slot.pid, signum)
+    return ProcessId(slot.pid, slot.started).send_signal(signum)
 
 
 def is_running(slot: Slot) -> bool:
@@ -75,27 +70,12 @@ def is_running(slot: Slot) -> bool:
     return process_started(slot.pid) == slot.started
 
 
-def _kill(pid: int, signum: int) -> bool:
-    try:
-        os.kill(pid, signum)
-    except ProcessLookupError:
-        return False
-    return True
-
-
 def open_process(pid: int, started: int) -> int | None:
-    """Return a pidfd of the process with this pid and start time; None if it has ended."""
-    if sys.platform == "linux":
-        try:
-            pidfd = pidfds.open_pidfd(pid)
-        except ProcessLookupError:
-            return None
-        if process_started(pid) != started:
-            os.close(pidfd)
-            return None
-        return pidfd
-    else:
-        raise NotImplementedError("only Linux has pidfds")
+    """Linux: return a pidfd of the process with this pid and start time; None if it has ended."""
+    try:
+        return ProcessId(pid, started).open_pidfd()
+    except ProcessLookupError:
+        return None
 
 
 def _open_pidfd(pid: int) -> int | None:
@@ -106,18 +86,7 @@ def _open_pidfd(pid: int) -> int | None:
         return None
 
 
-@contextmanager
-def opened(pid: int, started: int) -> Iterator[int | None]:
-    """Like `open_process`; closes the pidfd at the end of the block."""
-    pidfd = open_process(pid, started)
-    try:
-        yield pidfd
-    finally:
-        if pidfd is not None:
-            os.close(pidfd)
-
-
-def start(shared_state: SharedState) -> int:
+def start(shared_state: SharedState, *, kills_programs: bool = False) -> int:
     """Fork the watchdog of the calling process; return its pid."""
     parent = os.getpid()
     pidfd = _open_pidfd(parent)
@@ -125,7 +94,7 @@ def start(shared_state: SharedState) -> int:
     try:
         pid = os.fork()
         if pid == 0:
-            _run_and_exit(shared_state, parent, pidfd)
+            _run_and_exit(shared_state, parent, pidfd, kills_programs=kills_programs)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         if pidfd is not None:
@@ -133,7 +102,7 @@ def start(shared_state: SharedState) -> int:
     return pid
 
 
-def _run_and_exit(shared_state: SharedState, parent: int, pidfd: int | None) -> NoReturn:
+def _run_and_exit(shared_state: SharedState, parent: int, pidfd: int | None, *, kills_programs: bool) -> NoReturn:
     status = 1
     try:
         gc.freeze()  # do not touch the parent's objects, so that fewer memory pages are copied
@@ -142,6 +111,8 @@ def _run_and_exit(shared_state: SharedState, parent: int, pidfd: int | None) -> 
             signal.signal(signum, signal.SIG_IGN)
         # this is safe now, because ignoring a signal discards it if it is pending
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _IGNORED_SIGNALS)
+        if kills_programs:
+            threading.Thread(target=_watch_programs, args=(shared_state,), daemon=True).start()
         _watch_leases(shared_state, parent, pidfd)
         status = 0
     finally:
@@ -160,8 +131,33 @@ def _watch_leases(shared_state: SharedState, parent: int, pidfd: int | None) -> 
     _clean_up(shared_state)
 
 
+def _watch_programs(shared_state: SharedState) -> NoReturn:
+    handled: set[programs.RunMark] = set()
+    while True:
+        time.sleep(_PROGRAMS_POLL_S)
+        with suppress(OSError):  # the next round tries again
+            marks = _marks_of_stopped_children(shared_state)
+            programs.kill(marks - handled)
+            handled = marks
+
+
+def _marks_of_stopped_children(shared_state: SharedState) -> set[programs.RunMark]:
+    """Return the marks of the children that have died during a run, and whose lease is about to end."""
+    marks = set()
+    for slot in shared_state.occupied():
+        mark = programs.mark_of(slot)
+        if mark is None or boottime_ns() < slot.fence_at_ns(shared_state.lease()):
+            continue
+        # Read the mark again: the child may have finished this run just before it ended.
+        if mark.pool_process.has_ended() and programs.mark_of(slot) == mark:
+            marks.add(mark)
+    return marks
+
+
 def _clean_up(shared_state: SharedState) -> None:
     for slot in shared_state.occupied():
-        if slot.fence:
+        if slot.fence or slot.run_number:
             send(slot, signal.SIGKILL)
+    with suppress(OSError):
+        programs.kill(programs.marks_of(shared_state.occupied()))
     shutil.rmtree(shared_state.path.parent, ignore_errors=True)

@@ -19,6 +19,7 @@ Celery calls `runner.py`, and each message takes the same steps:
 
 A parked message comes back through the broker when the cluster gives it a turn (ADR 95), and takes these steps again.
 `direct_calls.py` admits direct and eager calls.  `unstarted.py` ends the messages that never take these steps.
+`interruptions.py` kills the programs of a run that is cut short.
 
 P1 is at stake wherever a call is given up for another task.  There are five such places, and each first asks whether that task
 will run: `publishing/publish.py` for duplicates, `publishing/debounce.py`, `admission.py` for tasks that cannot wait,

@@ -31,7 +31,7 @@ from coord_celery.pool import arrival_order
 from coord_celery.pool.deferred_acks import is_unacknowledged
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_for_message
-from coord_celery.running import results
+from coord_celery.running import interruptions, results
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.waiting import parking
@@ -69,6 +69,7 @@ def carry_out(run: Run, outcome: Outcome) -> None:
 
 
 def _start(run: Run) -> None:
+    interruptions.mark_programs(run)
     run.has_started = True
     withdraw_reservation(run)
     acknowledge(run)
@@ -163,6 +164,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     cooldown = _cooldown_after(run, state)
     waits_for_release = _is_end_reported(run) or id_in_release is not None
     try:
+        interruptions.on_end(run, state, result)
         abandon_reservation(run)  # only a run that never started still has a reservation
         if is_finished:
             _prevent_copies(run, message_id)

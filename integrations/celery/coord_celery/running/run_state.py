@@ -19,7 +19,7 @@ from coord_celery.events.details import Details
 from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import ParkedHeader, Reservation, WindowHeader, message_id_of, queue_of
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
-from coord_celery.pool.shared_state import LeaseFence
+from coord_celery.pool.shared_state import LeaseFence, Slot
 from coord_celery.running.decide import RUN, Action, Outcome
 from coord_celery.stamps import WorkflowRun, stamp_in
 from coord_core import Grant, errors
@@ -114,6 +114,10 @@ class Run:
     outcome: Outcome = RUN
     #: Whether the run was admitted.  Its outcome can change after that, for example if `before_start` fails.
     has_started: bool = False
+    #: The slot of the pool process, while this run marks its programs (`interruptions.py`).
+    marked_slot: Slot | None = None
+    #: Whether the body was ended by a time limit, a lost lock or the exit of its process.
+    was_interrupted: bool = False
     #: How many calls of `__call__` and of the body have not returned.
     depth: int = 0
     #: The fencing token that the run had when it ended.  Threads that outlive the run keep using this token, so that external

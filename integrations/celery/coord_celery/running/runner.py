@@ -38,7 +38,7 @@ from coord_celery.link import Role
 from coord_celery.messages import OBSERVED
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.pool.watchdog import LOST_SIGNAL
-from coord_celery.running import admission, direct_calls, ending, finish
+from coord_celery.running import admission, direct_calls, ending, finish, interruptions
 from coord_celery.running.decide import Action, fail
 from coord_celery.running.released import RunState
 from coord_celery.running.run_state import Guarded, Phase, Run, RunStack
@@ -259,7 +259,7 @@ def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], A
                 return _enter_context(run, inner)
             _start_run_and_update_kwargs(run, kwargs)
         if run.outcome.action is Action.RUN:
-            return inner(run.task)
+            return interruptions.call_body(run, inner, run.task)
         return run.outcome.get()
     except (Retry, Reject):
         is_last_attempt = False
@@ -306,7 +306,7 @@ def _start_in_context(run: Run, kwargs: dict[str, Any], body: Callable[[Guarded]
     if run.outcome.action is not Action.RUN:
         raise _NotStarted
     _runs_awaiting_body.discard(run)
-    return body(run.task._of_run(run))
+    return interruptions.call_body(run, body, run.task._of_run(run))
 
 
 @contextlib.contextmanager
@@ -364,6 +364,7 @@ def _release_if_interrupted(run: Run) -> None:
     """Release what a run still holds after the tracer.  A soft time limit can strike anywhere in `end`, but only once."""
     if run in _runs.stack:
         _runs.stack.remove(run)
+    interruptions.kill_programs(run)
     finish.release_locks(run, wait=False)
 
 

@@ -3,9 +3,9 @@
 In each round it writes the lease to the shared state, stops children whose lease is about to end, and checks for dead children.  It
 notices a death at once (`exits`), whatever the reason: SIGKILL, lack of memory, a hard time limit, a revoke or a cold shutdown.  It
 then closes the dead child's attachment.  This releases the child's locks, and the cluster refuses calls that the child has already
-sent.
+sent.  With `coord_kill_programs`, the programs of the child's run are killed first.
 
-The thread itself never calls the cluster, because it must not be delayed.  A cleanup thread of its own does that.
+The thread itself must not be delayed.  So one cleanup thread calls the cluster, and another one kills programs.
 """
 
 import contextlib
@@ -13,9 +13,10 @@ import logging
 import os
 import signal
 import threading
+from collections import deque
 
 from coord_celery.cleanup import CleanupThread
-from coord_celery.pool import watchdog
+from coord_celery.pool import programs, watchdog
 from coord_celery.pool.shared_state import SharedState, Slot, boottime_ns
 from coord_celery.worker.exits import new_exits
 from coord_celery.worker.session import WorkerSession
@@ -38,13 +39,17 @@ class ChildMonitor:
         self._logged_fenced: set[tuple[int, int, int]] = set()
         #: A separate cleanup thread, so that dead children do not queue behind thousands of reservations.
         self._cleanup = CleanupThread()
+        #: Kills programs.  In an outage, `_cleanup` would do that too late.
+        self._killer = CleanupThread()
+        #: The children that have died during a run, until `_killer` takes them.
+        self._cut_short: deque[Slot] = deque()
         self._watchdog_pid = 0
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="coord-child-monitor", daemon=True)
 
     def fork_watchdog(self) -> None:
-        """Fork the watchdog.  Call it before the pool forks and before the plugin starts threads."""
-        self._watchdog_pid = watchdog.start(self._shared_state)
+        """Fork the watchdog.  Make the first call before the pool forks and before the plugin starts threads."""
+        self._watchdog_pid = watchdog.start(self._shared_state, kills_programs=self._session.settings.kills_programs)
 
     def start(self) -> None:
         self._thread.start()
@@ -103,7 +108,26 @@ class ChildMonitor:
         self._release_dead_child(slot)
 
     def _release_dead_child(self, slot: Slot) -> None:
-        """Release the dead child's locks, then its slot."""
+        """Kill the programs of the dead child's run, then release its locks, then its slot."""
+        if slot.run_number:
+            self._cut_short.append(slot)
+            self._killer.put(f"the programs of pool process {slot.pid}", self._kill_programs)
+        else:
+            self._close_attachment_soon(slot)
+
+    def _kill_programs(self) -> None:
+        """Search once for all children that have died so far.  If the lease ends, there is no time to take them one by one."""
+        slots = []
+        while self._cut_short:
+            slots.append(self._cut_short.popleft())
+        pids = ", ".join(str(slot.pid) for slot in slots)
+        try:
+            programs.kill_and_log(programs.marks_of(slots), f"pool process {pids}")
+        finally:
+            for slot in slots:
+                self._close_attachment_soon(slot)
+
+    def _close_attachment_soon(self, slot: Slot) -> None:
         self._cleanup.put(f"attachment {slot.attachment} of pool process {slot.pid}", lambda: self._close_attachment(slot))
 
     def _close_attachment(self, slot: Slot) -> None:
@@ -119,4 +143,4 @@ class ChildMonitor:
         pid, status = os.waitpid(self._watchdog_pid, os.WNOHANG)
         if pid:
             logger.error("the watchdog process %d ended with status %d; starting a new one", pid, status)
-            self._watchdog_pid = watchdog.start(self._shared_state)
+            self.fork_watchdog()

@@ -136,7 +136,7 @@ class WorkerSession:
                 logger.error("session %d with coord was lost; tasks that held its locks are being stopped", session_id)
                 self._raise_lost()
                 self._wait_until_lock_holders_stopped()
-                threading.Thread(target=self._close_after_tasks, args=(client,), name="coord-close", daemon=True).start()
+                threading.Thread(target=self._close_after_tasks, args=(client, session_id), name="coord-close", daemon=True).start()
             else:
                 self._close(client)
 
@@ -195,15 +195,23 @@ class WorkerSession:
             setting = with_real_names("coord_session_ttl")
             logger.warning("the session with coord was not closed; it expires after %s: %s", setting, error)
 
-    def _close_after_tasks(self, client: Client) -> None:
-        """Close the client of a lost session when no task of this process holds a lock, or else when the session has expired.
+    def _close_after_tasks(self, client: Client, session_id: int) -> None:
+        """Close the client of a lost session when no work relies on its locks, or else when the session has expired.
 
         If an operator is ending the session, the close tells the cluster that the next holders can start.
         """
         deadline_s = time.monotonic() + self.settings.cluster.ttl_ms / 1000
-        while self._fences and time.monotonic() < deadline_s:
+        while self._is_in_use(session_id) and time.monotonic() < deadline_s:
             time.sleep(_POLL_S)
         self._close(client)
+
+    def _is_in_use(self, session_id: int) -> bool:
+        """Whether a task of this process holds a lock, or a pool process may yet have to kill the programs of its run."""
+        if self._fences:
+            return True
+        if self._shared_state is None:
+            return False
+        return any(slot.run_number and slot.session == session_id for slot in self._shared_state.occupied())
 
     def _wait_until_lock_holders_stopped(self) -> None:
         """Wait until the children of the old session have been stopped, before a new session is opened."""

@@ -1,0 +1,103 @@
+"""Pool process: marks the programs of a run, and kills them if an exception cuts the run short (`pool/programs.py`).
+
+A process has one environment, so only its outermost run has a mark.  The programs of a task that this run calls count as its own.
+"""
+
+import itertools
+import os
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from celery import states
+from celery.exceptions import SoftTimeLimitExceeded
+
+from coord_celery.errors import LockLost
+from coord_celery.link import PoolChildConnection
+from coord_celery.pool import programs
+from coord_celery.pool.shared_state import Slot
+from coord_celery.running.run_state import Guarded, Run
+
+#: The exceptions that cut a run short.  A hard time limit, a revoke and a cold shutdown send SIGTERM, which raises `SystemExit`.
+_INTERRUPTIONS = (SystemExit, SoftTimeLimitExceeded, LockLost)
+
+_run_counter = itertools.count()
+
+
+def mark_programs(run: Run) -> None:
+    """Give a run that starts its mark, if `coord_kill_programs` applies to it."""
+    connection = run.connection
+    if not isinstance(connection, PoolChildConnection) or not connection.settings.kills_programs:
+        return
+    if run.is_call and threading.current_thread() is not threading.main_thread():
+        return  # its mark would also go to the programs of the other threads
+    slot = connection.slot()
+    if slot.run_number:
+        return
+    run.marked_slot = slot
+    programs.set_mark(slot, 1 + next(_run_counter) % programs.RUN_NUMBER_MAX)
+
+
+def call_body(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:
+    """Call the body, or a `__call__` around it, and record whether it was interrupted."""
+    try:
+        result = body(task)
+    except _INTERRUPTIONS as error:
+        run.was_interrupted = True
+        if isinstance(error, LockLost):  # do not wait for the end: the result backend may be as unreachable as the cluster
+            kill_programs(run)
+        raise
+    run.was_interrupted = False  # the task's class may have caught the exception of an inner call
+    return result
+
+
+def on_end(run: Run, state: str | None, result: object) -> None:
+    """Remove the run's mark, and kill its programs if it was cut short.  Call it before the release."""
+    if run.marked_slot is None:
+        return
+    if _is_cut_short(run, state, result):
+        kill_programs(run)
+    else:
+        _remove_mark(run)
+
+
+def _is_cut_short(run: Run, state: str | None, result: object) -> bool:
+    if run.was_interrupted and state != states.SUCCESS:  # `autoretry_for` or a hook may have replaced the error
+        return True
+    if state == states.FAILURE and isinstance(result, _INTERRUPTIONS):
+        return True
+    if run.is_call:  # the current exception may be one that its caller is handling
+        return False
+    return isinstance(sys.exception(), _INTERRUPTIONS)
+
+
+def kill_programs(run: Run) -> None:
+    """Kill the programs of the run, unless it has no mark any more."""
+    slot = _marked_slot(run)
+    if slot is None:
+        return
+    marks = programs.marks_of([slot])
+    owner = f"task {run.task.name}[{run.task_id}]"
+    try:
+        programs.kill_and_log(marks, owner)
+    except _INTERRUPTIONS:  # a second one, such as the hard time limit after the soft one
+        programs.kill_and_log(marks, owner)
+        raise
+    finally:
+        _remove_mark(run)
+
+
+def _remove_mark(run: Run) -> None:
+    slot = _marked_slot(run)
+    if slot is not None:
+        programs.remove_mark(slot)
+        run.marked_slot = None
+
+
+def _marked_slot(run: Run) -> Slot | None:
+    """Return None also in a child that the task has forked, which ends its copy of the run if it calls `sys.exit`."""
+    slot = run.marked_slot
+    if slot is None or slot.pid != os.getpid():
+        return None
+    return slot
