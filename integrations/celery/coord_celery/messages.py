@@ -70,6 +70,9 @@ BEAT_HEADERS = frozenset({"celery_beat_task", "periodic_task_name"})
 #: How often workers have sent the task back to the broker because it could not run yet.
 ATTEMPT_HEADER = "coord_attempt"
 
+#: How many of these requeues were for an error in a key or limit function.
+FUNCTION_ERRORS_HEADER = "coord_function_errors"
+
 #: For how many seconds workers had kept the task's earlier messages unacknowledged.
 HELD_HEADER = "coord_held"
 
@@ -135,6 +138,7 @@ _PER_MESSAGE_HEADERS = frozenset(
         RESERVATION_HEADER,
         CONDITION_HEADER,
         ATTEMPT_HEADER,
+        FUNCTION_ERRORS_HEADER,
         PARKED_HEADER,
         JOINED_HEADER,
         PROJECT_HEADER,

@@ -7,8 +7,10 @@ import pytest
 from celery import states
 from celery.exceptions import Ignore
 from coord_celery import Limit, limited_task, singleton_task
+from coord_celery.messages import Reservation
 from pydantic import BaseModel
 
+from coord_core.errors import Unavailable
 from tests.coord_celery.queued import dispatch, parked, run, run_next, take
 
 GATE = Limit("gate", limit=1)
@@ -112,6 +114,40 @@ def test_requeued_call_does_not_hold_up_the_next_one(app, declare, plans, ran):
     run_next(task)
     run(task, requeued)
     assert ran == [(1, 0), (0, 0)]
+
+
+def test_requeued_call_never_runs_after_the_call_that_has_replaced_it(declare, plans, ran):
+    task = declare("key of a singleton", autoretry_for=(OSError,), on_duplicate="replace")
+    after_a_wait(task)
+    plans.error = ConnectionError()
+    run_next(task)
+    requeued = take(task)
+    plans.error = None
+    task.delay(1)
+    run_next(task)
+    run(task, requeued)
+    assert ran == [(1, 0)]
+
+
+def test_replaceable_call_that_had_started_in_a_killed_worker_is_not_lost(app, declare, plans, ran):
+    task = declare("key of a singleton", autoretry_for=(OSError,), on_duplicate="replace")
+    after_a_wait(task)
+    message = take(task)
+    assert app.coord_link.client().value(Reservation.from_headers(message.headers).path).delete()  # as its start has done
+    plans.error = ConnectionError()
+    run(task, message, redelivered=True)
+    plans.error = None
+    run_next(task)
+    assert ran == [(0, 0)]
+
+
+def test_requeues_in_an_outage_of_the_cluster_do_not_count(declare, plans, ran):
+    task = declare(autoretry_for=(OSError,))
+    task.delay(0)
+    for error in [Unavailable("no leader")] * 9 + [ConnectionError()] * 8 + [None]:
+        plans.error = error
+        run_next(task)
+    assert ran == [(0, 0)]
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,7 @@ _HOLDERS_READ_MAX = 100
 _EARLY_REQUEUES_MAX = 5
 #: A task that has gone back to the broker this often, for example because it is too large to be parked, stops giving way to others.
 _REQUEUES_BEHIND_MAX = 3
-#: An error in a key or limit function fails a task that has gone back to the broker this often.
+#: How often a task goes back to the broker for an error in a key or limit function, before it fails.
 _REQUEUES_AFTER_ERROR_MAX = 8
 
 #: The errors that mean that the cluster is unavailable.
@@ -133,17 +133,16 @@ def _identify(run: Run) -> Outcome | None:
             raise
         reason = f"a function for its key or its limits has raised {type(error).__name__}"  # the error's text may have a password
         outcome = requeue(run.options, SingletonConflict(run.key, reason=reason))
-        return replace(outcome, gives_up_turn=True)
+        return replace(outcome, is_function_error=True)
     return None
 
 
 def _is_requeued_after(run: Run, error: Exception) -> bool:
     """Whether the message has waited, has requeues left, and Celery would retry this error of a body."""
-    requeues = run.headers.get(ATTEMPT_HEADER, 0)
-    has_waited = run.parked_header is not None or requeues > 0
+    has_waited = run.parked_header is not None or ATTEMPT_HEADER in run.headers
     if run.is_call or not has_waited:
         return False
-    if requeues >= _REQUEUES_AFTER_ERROR_MAX:
+    if run.function_errors >= _REQUEUES_AFTER_ERROR_MAX:
         return False
     never_retried = (Ignore, Retry, *getattr(run.task, "dont_autoretry_for", ()))
     if isinstance(error, never_retried):
@@ -197,7 +196,7 @@ def _check_timeout_and_join(run: Run) -> Outcome | None:
     if (dropped := run.check_copies()) is not None:
         return dropped
 
-    may_requeue = run.parked_header is None and run.headers.get(ATTEMPT_HEADER, 0) < _EARLY_REQUEUES_MAX
+    may_requeue = run.parked_header is None and run.other_requeues < _EARLY_REQUEUES_MAX
     if may_requeue and results.is_queued(run, str(joined_id)):
         return requeue(run.options, SingletonConflict(run.key, joined_id, "that task has not started yet"))
     return results.result_of(run, str(joined_id))
@@ -303,8 +302,7 @@ def _overtakes(run: Run) -> bool:
     ignores_queue = CONDITION_HEADER in run.headers or run.options._conflict != "wait"
     if needs_only_own_key and ignores_queue:
         return True
-    requeues: int = run.headers.get(ATTEMPT_HEADER, 0)
-    return requeues >= _REQUEUES_BEHIND_MAX
+    return run.other_requeues >= _REQUEUES_BEHIND_MAX
 
 
 def _use_turn(run: Run) -> str:

@@ -64,8 +64,8 @@ class Outcome:
     deadline: int | None = None
     #: The message is not parked if this many tasks wait already.
     waiting_max: int | None = None
-    #: For REQUEUE: whether the message gives up its turn, so that the tasks behind it go on.
-    gives_up_turn: bool = False
+    #: For REQUEUE: whether a key or limit function has failed.  The message then gives up its turn, so that others go on.
+    is_function_error: bool = False
 
     @property
     def comes_again(self) -> bool:

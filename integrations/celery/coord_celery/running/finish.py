@@ -18,6 +18,7 @@ from coord_celery.copies import has_lease_lapsed, held_long_s, is_delivered_agai
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
+    FUNCTION_ERRORS_HEADER,
     Condition,
     TaskMessage,
     headers_of_copies,
@@ -127,7 +128,7 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
     attempt = int(run.headers.get(ATTEMPT_HEADER, 0)) + 1
     results.store_waiting(run, outcome)
     waits_for_other = outcome.other not in (None, run.task_id)  # that task may itself be waiting for this turn to end
-    if waits_for_other or outcome.gives_up_turn:
+    if waits_for_other or outcome.is_function_error:
         with suppress(errors.CoordError):
             for key in turn_keys(run.headers):
                 parking.unpark(task, key)
@@ -135,6 +136,8 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
     backoff_s = min(REQUEUE_S_MAX, REQUEUE_S_MIN * 2 ** min(attempt - 1, 10))
     countdown = backoff_s * random.uniform(1, 1.5)
     headers = {**headers_of_copies(run.request, held_long_s(task)), ATTEMPT_HEADER: attempt}
+    if outcome.is_function_error:
+        headers[FUNCTION_ERRORS_HEADER] = run.function_errors + 1
     message = TaskMessage.of_run(run.request, headers)
     try:
         publish_again(task.app, message.delayed(task.app, countdown))

@@ -16,7 +16,7 @@ import time
 from dataclasses import replace
 
 from coord_celery.copies import is_redelivered
-from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, message_id_of
+from coord_celery.messages import HELD_HEADER, Condition, Reservation, expiry_of, message_id_of
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.running.decide import Action, Outcome, skip
@@ -57,7 +57,9 @@ def _check_without_reservation(run: Run, condition: Condition) -> Outcome | None
     Another task may have started in its place.  But this very message may have started, too, and its worker was killed.  So if the
     broker or a worker has sent it before, it runs: better twice than not at all.
     """
-    if is_redelivered(run.request) or ATTEMPT_HEADER in run.headers:
+    if is_redelivered(run.request) or run.other_requeues:
+        return None
+    if run.function_errors and HELD_HEADER in run.headers:  # the broker may have redelivered it before that requeue
         return None
     if time.time() >= condition.until:  # the reservation may have expired
         return None

@@ -17,7 +17,15 @@ from coord_celery.definition.options import Call, GuardOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.link import AppLink, ProcessConnection
-from coord_celery.messages import ParkedHeader, Reservation, WindowHeader, message_id_of, queue_of
+from coord_celery.messages import (
+    ATTEMPT_HEADER,
+    FUNCTION_ERRORS_HEADER,
+    ParkedHeader,
+    Reservation,
+    WindowHeader,
+    message_id_of,
+    queue_of,
+)
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.pool.shared_state import LeaseFence, Slot
 from coord_celery.running.decide import RUN, Action, Outcome
@@ -187,6 +195,16 @@ class Run:
     @property
     def headers(self) -> dict[str, Any]:
         return self.request.headers or {}
+
+    @property
+    def function_errors(self) -> int:
+        """How often the message was requeued for an error in a key or limit function."""
+        return int(self.headers.get(FUNCTION_ERRORS_HEADER, 0))
+
+    @property
+    def other_requeues(self) -> int:
+        """How often the message was requeued for other reasons.  Only then may it have requested its lock."""
+        return max(0, int(self.headers.get(ATTEMPT_HEADER, 0)) - self.function_errors)
 
     @property
     def is_call(self) -> bool:
