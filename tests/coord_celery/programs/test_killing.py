@@ -57,19 +57,22 @@ def test_marks_differ_but_have_few_values():
     assert len(set().union(*marks)) <= 2 * 4096
 
 
-def test_children_that_start_during_the_search_are_killed(start, monkeypatch):
-    shell = start(mark(1), "read line; (echo; while sleep 1; do :; done) & wait")
+@pytest.mark.parametrize("wait_s", [60, 0], ids=["in time", "the search is too slow"])
+def test_children_that_start_during_the_search_are_killed(start, monkeypatch, wait_s):
+    monkeypatch.setattr(programs, "WAIT_S", wait_s)
+    shell = start(mark(1), "exec 3<&0; read line; (echo; read line <&3) & wait")
     search = programs._search
 
     def search_and_fork(marks):
         monkeypatch.setattr(programs, "_search", search)
         found = search(marks)
-        shell.stdin.close()
+        shell.stdin.write(b"\n")
+        shell.stdin.flush()
         shell.stdout.readline()
         return found
 
     monkeypatch.setattr(programs, "_search", search_and_fork)
-    assert len(programs.kill([mark(1)]).found) >= 2
+    assert len(programs.kill([mark(1)]).found) == 2
     assert shell.stdout.read() == b""  # no process has the pipe open
 
 

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import sys
 import uuid
 
 import pytest
@@ -16,7 +17,11 @@ from tests.coord_celery.processes import is_running
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.more, pytest.mark.xdist_group("programs")]
+pytestmark = [
+    pytest.mark.more,
+    pytest.mark.xdist_group("programs"),
+    pytest.mark.skipif(sys.platform != "linux", reason="it needs /proc"),
+]
 
 DISK = Limit("disk", limit=1).path()
 
@@ -95,9 +100,7 @@ ENDS = {
 }
 
 
-@pytest.mark.parametrize(
-    "task", ["singleton", "stacked", "autoretry", *map(slow, ["limited", "before_start", "calls_other"])]
-)
+@pytest.mark.parametrize("task", ["singleton", "stacked", "autoretry", *map(slow, ["limited", "before_start", "calls_other"])])
 @pytest.mark.parametrize("end", ["soft limit", "SIGKILL", "revoke", slow("break")])
 def test_programs_of_a_run_that_is_cut_short_end_before_its_release(shop, start, task, end):
     job = start(shop, task)

@@ -12,7 +12,7 @@ logger = logging.getLogger("coord.celery")
 
 
 def name_of_guarded_body(task: Task) -> str | None:
-    """Return the name of the guarded task that is the body of this one, also behind decorators; None if there is none."""
+    """Return the name of the guarded task that is the body of this one, also behind `functools.wraps`; None if there is none."""
     try:
         body = inspect.unwrap(task.run, stop=_is_guarded)
     except ValueError:  # the chain of `__wrapped__` has no end

@@ -85,26 +85,30 @@ class KilledPrograms(NamedTuple):
 
 def kill(marks: Collection[RunMark]) -> KilledPrograms:
     """Kill the programs of these runs until none is left, for at most `WAIT_S`.  Logs nothing.  Raises `OSError`."""
-    found: set[ProcessId] = set()
-    running: set[ProcessId] = set()
     if not marks:
-        return KilledPrograms(found, running)
+        return KilledPrograms(found=set(), running=set())
 
+    found = _search_and_signal(marks)
+    running = set(found)
+    empty_searches = 0 if found else 1
     deadline = time.monotonic() + WAIT_S
-    empty_searches = 0
-    while empty_searches < _EMPTY_SEARCHES:
-        for program in _search(marks):
-            found.add(program)
-            running.add(program)
-            with contextlib.suppress(PermissionError):  # it stays in `running`
-                program.send_signal(signal.SIGKILL)
-        empty_searches = 0 if running else empty_searches + 1
+    while True:
         time.sleep(_PAUSE_S)
-        # A dying process loses its environment before it closes its files, so the next search alone would not tell.
+        # A dying process loses its environment before it closes its files, so a search alone would not tell.
         running = {program for program in running if not program.has_ended()}
-        if time.monotonic() >= deadline:
-            break
-    return KilledPrograms(found, running)
+        running |= _search_and_signal(marks)
+        found |= running
+        empty_searches = 0 if running else empty_searches + 1
+        if empty_searches == _EMPTY_SEARCHES or time.monotonic() >= deadline:
+            return KilledPrograms(found, running)
+
+
+def _search_and_signal(marks: Collection[RunMark]) -> set[ProcessId]:
+    programs = _search(marks)
+    for program in programs:
+        with contextlib.suppress(PermissionError):  # then it does not end, and the warning names it
+            program.send_signal(signal.SIGKILL)
+    return set(programs)
 
 
 def kill_and_log(marks: Collection[RunMark], owner: str) -> None:

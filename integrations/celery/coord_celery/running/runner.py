@@ -364,7 +364,7 @@ def _release_if_interrupted(run: Run) -> None:
     """Release what a run still holds after the tracer.  A soft time limit can strike anywhere in `end`, but only once."""
     if run in _runs.stack:
         _runs.stack.remove(run)
-    interruptions.kill_programs(run)
+    interruptions.kill_programs(run)  # does nothing after a normal end, which has removed the mark
     finish.release_locks(run, wait=False)
 
 
