@@ -24,6 +24,10 @@ ELSEWHERE = {
     "COORD_SHAPE_SEEDS",
     # a metric whose name the source builds from parts
     "coord_celery_waiting_tasks",
+    # names of Docker Compose and New Relic
+    "stop_grace_period",
+    "error_collector",
+    "ignore_classes",
     # names of MariaDB and MySQL
     "rpl_semi_sync_master_timeout",
     # names of Celery, its brokers, and packages that are compared
