@@ -1,5 +1,6 @@
 """Tasks for the shop's workers that start programs.  Each program writes its pid to a file, beside the shop's log."""
 
+import asyncio
 import os
 import subprocess
 import time
@@ -65,6 +66,17 @@ def catches_and_fails(name):
         raise ValueError(name) from error
 
 
+def in_task_group(name):
+    async def child():
+        work(name)
+
+    async def main():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(child())
+
+    asyncio.run(main())
+
+
 def calls_other(name):
     app.tasks["starts"](name)
     wait(name)
@@ -115,7 +127,7 @@ declare("autoretry", work, autoretry_for=(Exception,), default_retry_delay=86400
 declare("before_start", idle, base=WorksBefore)
 declare("on_success", idle, base=WorksAfter)
 declare("class_catches", work, base=Catches)
-for body in (fails, catches, catches_and_fails, calls_other, variables):
+for body in (fails, catches, catches_and_fails, in_task_group, calls_other, variables):
     declare(body.__name__, body)
 limited_task(app, name="limited", shared=False, limit=2, limits=DISK)(work)
 limited_task(app, name="rate", shared=False, rate_limit="100/s")(work)

@@ -100,7 +100,9 @@ ENDS = {
 }
 
 
-@pytest.mark.parametrize("task", ["singleton", "stacked", "autoretry", *map(slow, ["limited", "before_start", "calls_other"])])
+@pytest.mark.parametrize(
+    "task", ["singleton", "stacked", "autoretry", "in_task_group", *map(slow, ["limited", "before_start", "calls_other"])]
+)
 @pytest.mark.parametrize("end", ["soft limit", "SIGKILL", "revoke", slow("break")])
 def test_programs_of_a_run_that_is_cut_short_end_before_its_release(shop, start, task, end):
     job = start(shop, task)

@@ -103,6 +103,15 @@ def test_call_fails_with_the_error_after_eight_growing_pauses_and_frees_its_key(
     assert ran == [(1, 0)]
 
 
+def test_requeue_is_logged_as_a_warning(declare, plans, caplog, monkeypatch):
+    monkeypatch.setattr("coord_celery.throttled_log.INTERVAL_S", 0)
+    task = declare(autoretry_for=(OSError,))
+    after_a_wait(task)
+    plans.error = ConnectionError()
+    run_next(task)
+    assert [record.levelname for record in caplog.records if "send requeues its calls" in record.getMessage()] == ["WARNING"]
+
+
 def test_requeued_call_does_not_hold_up_the_next_one(app, declare, plans, ran):
     task = declare(autoretry_for=(OSError,))
     after_a_wait(task, count=2)

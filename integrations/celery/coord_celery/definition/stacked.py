@@ -28,7 +28,7 @@ def log_if_stacked(task: Task) -> None:
         logger.error(
             "Task %s has a second task decorator above @singleton_task or @limited_task, which registers it as %s.  So its calls"
             " are not checked for duplicates, occupy a process while they wait, and fail if coord is down.  Use one decorator:"
-            " remove the upper one, and give its options to the lower one",
+            " remove the upper one, and give its options to the lower one.  Queued calls still need the second name",
             name,
             task.name,
         )

@@ -50,12 +50,14 @@ from coord_celery.running.decide import (
 )
 from coord_celery.running.run_state import Run
 from coord_celery.stamps import WorkflowRun, stamp_in
+from coord_celery.throttled_log import ThrottledLog
 from coord_celery.waiting import parking
 from coord_core import Owner, errors
 from coord_core.client.jobs import NO_OWNER, Jobs
 from coord_core.protocol.jobs import JOBS_WAITING_MAX, LOCK, RATE, AcquireAll, Blocked, Need, Wait
 
 logger = logging.getLogger("coord.celery")
+_throttled_log = ThrottledLog()
 
 #: Maximum number of requests for a message while its key's queue keeps changing.  Then the task goes back to the broker.
 _ATTEMPTS = 7
@@ -132,6 +134,7 @@ def _identify(run: Run) -> Outcome | None:
         if not _is_requeued_after(run, error):
             raise
         reason = f"a function for its key or its limits has raised {type(error).__name__}"  # the error's text may have a password
+        _throttled_log.warning("Task %s requeues its calls up to %d times: %s", run.task.name, _REQUEUES_AFTER_ERROR_MAX, reason)
         outcome = requeue(run.options, SingletonConflict(run.key, reason=reason))
         return replace(outcome, is_function_error=True)
     return None

@@ -43,9 +43,10 @@ def call_body(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:
     """Call the body, or a `__call__` around it, and record whether it was interrupted."""
     try:
         result = body(task)
-    except _INTERRUPTIONS as error:
-        run.was_interrupted = True
-        if isinstance(error, LockLost):  # do not wait for the end: the result backend may be as unreachable as the cluster
+    except BaseException as error:
+        if _matches(error, _INTERRUPTIONS):
+            run.was_interrupted = True
+        if _matches(error, (LockLost,)):  # do not wait for the end: the result backend may be as unreachable as the cluster
             kill_programs(run)
         raise
     run.was_interrupted = False  # the task's class may have caught the exception of an inner call
@@ -65,11 +66,18 @@ def on_end(run: Run, state: str | None, result: object) -> None:
 def _is_cut_short(run: Run, state: str | None, result: object) -> bool:
     if run.was_interrupted and state != states.SUCCESS:  # `autoretry_for` or a hook may have replaced the error
         return True
-    if state == states.FAILURE and isinstance(result, _INTERRUPTIONS):
+    if state == states.FAILURE and _matches(result, _INTERRUPTIONS):
         return True
     if run.is_call:  # the current exception may be one that its caller is handling
         return False
-    return isinstance(sys.exception(), _INTERRUPTIONS)
+    return _matches(sys.exception(), _INTERRUPTIONS)
+
+
+def _matches(error: object, classes: tuple[type[BaseException], ...]) -> bool:
+    """Like `isinstance`, but also looks into a group of exceptions, such as that of `asyncio.TaskGroup`."""
+    if isinstance(error, BaseExceptionGroup):
+        return error.subgroup(classes) is not None
+    return isinstance(error, classes)
 
 
 def kill_programs(run: Run) -> None:

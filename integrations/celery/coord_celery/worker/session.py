@@ -133,7 +133,11 @@ class WorkerSession:
             is_lost = self._wait_until_session_lost(client)
             self._client = None
             if is_lost:
-                logger.error("session %d with coord was lost; tasks that held its locks are being stopped", session_id)
+                logger.error(
+                    "session %d with coord was lost; tasks that held its locks are being stopped,"
+                    " and the next session waits for that",
+                    session_id,
+                )
                 self._raise_lost()
                 self._wait_until_lock_holders_stopped()
                 threading.Thread(target=self._close_after_tasks, args=(client, session_id), name="coord-close", daemon=True).start()
