@@ -104,3 +104,13 @@ def test_text_as_setting_is_refused(app):
     app.conf.coord_kill_programs = "False"
     with pytest.raises(ImproperlyConfigured, match="coord_kill_programs must be True or False"):
         Settings.read(app)
+
+
+def test_without_pidfds_a_pid_that_another_user_has_reused_counts_as_ended(monkeypatch):
+    def refuse(pid, signum):
+        raise PermissionError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "darwin")
+        patch.setattr(os, "kill", refuse)
+        assert not ProcessId(os.getpid(), 1).send_signal(0)

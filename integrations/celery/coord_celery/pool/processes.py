@@ -26,8 +26,10 @@ class ProcessId(NamedTuple):
             if sys.platform == "linux":
                 with self._pidfd() as pidfd:
                     pidfds.send_signal(pidfd, signum)
-            else:
+            elif process_started(self.pid) == self.started:
                 os.kill(self.pid, signum)
+            else:
+                return False
         except ProcessLookupError:
             return False
         return True

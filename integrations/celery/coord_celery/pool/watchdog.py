@@ -6,7 +6,7 @@ Both processes may signal the same child; a second signal is harmless.
 The watchdog is for the case that the main process hangs in C code or is stopped (SIGSTOP).  It is forked before the pool, and only
 reads deadlines from the shared state.  It has no connection, logs nothing, and takes no lock that another thread could have held at
 the fork.  When the main process ends, the watchdog kills children that still hold a lock, deletes the directory of the shared state
-and ends.  With `coord_kill_programs`, it then kills all children that are in a run, and their programs.  If the main process
+and ends.  With `coord_kill_programs`, it first kills all children that are in a run, and their programs.  If the main process
 only hangs, a thread of the watchdog kills the programs of the stopped children.
 
 It has its own terminal session (`setsid`), so that stopping the terminal's foreground group does not stop it.  It ignores the
