@@ -182,21 +182,28 @@ class LockedSection(lookup("DependencyMixin")):  # type: ignore[misc]
 
         Airflow calls this after it has read the DAG's whole file.
         """
-        first, roots = self._locks[0], self.roots
+        first = self._locks[0]
         first._on_parsed = None
-        # `before >> group` makes `before` upstream of the task that acquires the lock.  Make `before` upstream of the first tasks
-        # in the `with` block instead.
+        self._move_group_edges(first)
+        self._choose_upstream_tasks(first)
+
+    def _move_group_edges(self, first: Any) -> None:
+        """`before >> group` has put `before` upstream of the first lock.  Put it upstream of the block's first tasks instead."""
+        roots = self.roots
         sources = {task.task_id for group in first.iter_mapped_task_groups() for task in group.iter_mapped_dependencies()}
         for before in first.upstream_list:
-            if before.task_id not in self._own_edges and not _is_section_lock(before):
-                # Keep the edges from `sources`: Airflow needs them to expand the mapped lock task.
-                if before.task_id not in sources:
-                    before.downstream_task_ids.remove(first.task_id)
-                    first.upstream_task_ids.remove(before.task_id)
-                inside = {task.task_id for task in _outermost_group(first, without=before) if not _is_section_lock(task)}
-                before.set_downstream(
-                    [root for root in roots if not (root.upstream_task_ids & inside or root in before.downstream_list)]
-                )
+            if before.task_id in self._own_edges or _is_section_lock(before):
+                continue
+            # Keep the edges from `sources`: Airflow needs them to expand the mapped lock task.
+            if before.task_id not in sources:
+                before.downstream_task_ids.remove(first.task_id)
+                first.upstream_task_ids.remove(before.task_id)
+            inside = {task.task_id for task in _outermost_group(first, without=before) if not _is_section_lock(task)}
+            group_roots = [root for root in roots if not root.upstream_task_ids & inside]
+            before.set_downstream([root for root in group_roots if root not in before.downstream_list])
+
+    def _choose_upstream_tasks(self, first: Any) -> None:
+        """Put the first lock after the tasks that the section waits for, where that changes no task's outcome."""
         roots = _root_tasks([task for task in self._tasks if task.task_id in first._wraps])
         later = first.get_flat_relative_ids()
         tasks = {task for task in _nearest_upstream_tasks(roots) if task.task_id not in later | first.upstream_task_ids}

@@ -20,9 +20,9 @@ import contextlib
 import hashlib
 import json
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from coord_airflow.compat import AirflowFailException, AirflowSkipException
 from coord_airflow.hold_limit import is_task_test
@@ -44,6 +44,12 @@ escape_log(__name__)
 STARTED = "coord_started"
 #: Seconds for which a DAG run that was triggered by a leader's task may pass its `LeaderSensor`, even after a leader change.
 _MARKER_TTL_S = 7 * 86_400.0
+
+
+class _SensorInstance(NamedTuple):
+    sensor: Any
+    map_index: int
+    state: str | None
 
 
 def sensors_before(ti: Any) -> list[Any]:
@@ -106,46 +112,73 @@ def _instance_states(task: Any, states: States) -> dict[int, str | None]:
 
 def _check_sensors(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
     """Return the outputs of the sensors that have passed if the task may work.  Otherwise raise."""
-    ti = context["ti"]
+    instances = _list_instances(sensors, context["ti"])
+    _stop_unless_ended_well(instances, context)
+    outputs = [_check_instance(instance, context) for instance in instances]
+    return [output for output in outputs if output is not None]
+
+
+def _list_instances(sensors: list[Any], ti: Any) -> list[_SensorInstance]:
+    """Return the instances of these sensors on which the task depends."""
     states = states_of(ti, {sensor.task_id for sensor in sensors})
-    found = []
+    instances = []
     for sensor in sensors:
         # If the sensor was added to the DAG after the run started, treat it as marked successful.
-        instances = _instance_states(sensor, states) or {-1: "success"}
+        by_index = _instance_states(sensor, states) or {-1: "success"}
         group = sensor.get_closest_mapped_task_group()
-        if group is not None and group is ti.task.get_closest_mapped_task_group() and ti.map_index in instances:
-            instances = {ti.map_index: instances[ti.map_index]}
-        found += [(sensor, index, state) for index, state in instances.items()]
-    for sensor, _, state in found:
+        is_in_same_group = group is not None and group is ti.task.get_closest_mapped_task_group()
+        if is_in_same_group and ti.map_index in by_index:
+            by_index = {ti.map_index: by_index[ti.map_index]}
+        instances += [_SensorInstance(sensor, index, state) for index, state in by_index.items()]
+    return instances
+
+
+def _stop_unless_ended_well(instances: list[_SensorInstance], context: Any) -> None:
+    """Fail the task, skip it or let it wait, in this order of priority, if the state of a sensor requires that."""
+    ti = context["ti"]
+    for sensor, _, state in instances:
         if state == "failed":
             raise AirflowFailException(f"{ti.task_id} does not start, because {sensor.task_id} has failed: another run may work")
-    for sensor, index, state in found:
+    for sensor, index, state in instances:
         pull = partial(ti.xcom_pull, sensor.task_id, map_indexes=index)
         # A skipped sensor that has an output does not count: it had passed before the run was cleared.
         if state == "skipped" and pull(key=STARTED) and pull() is None:
             raise AirflowSkipException(f"{sensor.task_id} has left the work to another run")
-    for sensor, _, state in found:
+    for sensor, _, state in instances:
         if state not in ENDED:
             logger.info("%s starts again when %s has ended", ti.task_id, sensor.task_id)
             Slot(context).leave()
-    passed = []
-    for sensor, index, state in found:
-        output: Any = ti.xcom_pull(sensor.task_id, map_indexes=index) if state == "success" else None
-        has_passed = isinstance(output, Mapping) and "epoch" in output
-        rendered = cache(partial(context_of, ti, sensor, index))
-        # Without the argument `member`, the output has the deployment's name.
-        member = rendered()["task"].member if has_passed and (sensor.is_mapped or sensor.member) else None
-        if has_passed and (output["member"] == str(member) if member else not is_foreign(f"{output['member']}: ")):
-            _check_claim(ti, ti.xcom_pull(sensor.task_id, key=f"{CLAIM}_{sensor.task_id}", map_indexes=index))
-            passed.append(output)
-        elif (sensor.partial_kwargs.get("scope", "deployment") if sensor.is_mapped else sensor.scope) != "deployment":
-            if has_passed:  # Otherwise the run is not a candidate, so there is nothing to check.
-                raise AirflowFailException(f"{sensor.task_id} has passed in {output['member']}, not here: clear it, too")
-        elif sensor.is_mapped and not has_passed:
-            raise AirflowFailException(f"{ti.task_id} cannot check in place of the mapped sensor {sensor.task_id}: let that run")
-        else:
-            rendered()["task"]._check_leadership_for_later_task(context, state)
-    return passed
+
+
+def _check_instance(instance: _SensorInstance, context: Any) -> Mapping[str, Any] | None:
+    """Return the output of a sensor that has passed here, or None if the task may work without that.  Otherwise raise."""
+    sensor, index, state = instance
+    ti = context["ti"]
+    pull = partial(ti.xcom_pull, sensor.task_id, map_indexes=index)
+    rendered = cache(partial(context_of, ti, sensor, index))
+    output: Any = pull() if state == "success" else None
+    has_passed = isinstance(output, Mapping) and "epoch" in output
+    if has_passed and _is_own_member(output["member"], sensor, rendered):
+        _check_claim(ti, pull(key=f"{CLAIM}_{sensor.task_id}"))
+        return dict(output)
+    scope = sensor.partial_kwargs.get("scope", "deployment") if sensor.is_mapped else sensor.scope
+    if scope != "deployment":
+        if has_passed:
+            raise AirflowFailException(f"{sensor.task_id} has passed in {output['member']}, not here: clear it, too")
+        return None  # The run is not a candidate, so there is nothing to check.
+    if sensor.is_mapped and not has_passed:
+        raise AirflowFailException(f"{ti.task_id} cannot check in place of the mapped sensor {sensor.task_id}: let that run")
+    rendered()["task"]._check_leadership_for_later_task(context, state)
+    return None
+
+
+def _is_own_member(name: str, sensor: Any, rendered: Callable[[], Any]) -> bool:
+    """Return whether the sensor uses this name in this deployment.  `rendered` returns the sensor's context."""
+    if sensor.is_mapped or sensor.member:
+        member = rendered()["task"].member
+        if member:
+            return name == str(member)
+    return not is_foreign(f"{name}: ")  # Without the argument `member`, the sensor uses the deployment's name.
 
 
 def _check_claim(ti: Any, hint: Any) -> None:

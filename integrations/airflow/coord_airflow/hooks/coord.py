@@ -62,7 +62,13 @@ class CoordHook(BaseHook):
 
     @property
     def _url(self) -> "ClientUrl":
-        """The cluster's URL.  Raises `AirflowNotFoundException` or, if a field of the connection is wrong, `InvalidUrl`."""
+        return self._load_connection()
+
+    def _load_connection(self) -> "ClientUrl":
+        """Return the cluster's URL.  Only the first call asks Airflow for the connection.
+
+        Raises `AirflowNotFoundException` or, if a field of the connection is wrong, `InvalidUrl`.
+        """
         if self._parsed_url is None:
             self._parsed_url = parse_connection(self.get_connection(self.coord_conn_id))
         return self._parsed_url

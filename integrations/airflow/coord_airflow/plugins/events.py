@@ -91,7 +91,7 @@ class _Outbox:
 
         hook = CoordHook()
         # Read the connection here, not in the thread: a task's process can make only one call to Airflow at a time.
-        _ = hook._url
+        hook._load_connection()
         self._pid = os.getpid()
         self._is_abandoned = False
         self._events: queue.Queue[dict[str, Any] | None] = queue.Queue(OUTBOX_MAX)

@@ -149,7 +149,7 @@ class RunLock:
         """Return a lease for this try, for any thread."""
         name = f"{self._ti.id} {self._ti.try_number} {self._context.get('task_reschedule_count') or 0}"
         lease = Lease(held, self.sensor.hold, self.sensor.ttl, self.sensor._times_out, name if works else None)
-        _ = lease.hook._url
+        lease.hook._load_connection()
         return lease
 
     # --- what Airflow says --------------------------------------------------------------------------------------------------------

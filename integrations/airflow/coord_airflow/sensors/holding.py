@@ -19,7 +19,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn
 
 from airflow.sdk import PokeReturnValue
 
@@ -209,7 +209,8 @@ class HoldingSensor(HoldLimit, Interruptible):
 
         Raises `TaskDeferred` or `AirflowRescheduleException` to keep waiting without a slot, and `Deadlock`.
         """
-        self._wait, slot = wait, wait.slot
+        self._wait = wait
+        slot = wait.slot
         # A trigger would block `dag.test()`, and would not detect deadlocks.
         may_defer = slot.can_leave and self.deferrable is not False and not self._is_dag_test and not wait.others
         while True:
@@ -224,13 +225,24 @@ class HoldingSensor(HoldLimit, Interruptible):
             if held is not None or deadline is None or time.time() >= deadline:
                 return held
             if self._will_defer and self._has_turn:
-                common = {name: getattr(self, name) for name in ("coord_conn_id", "ttl", "handoff_ttl")}
-                common |= {"had_turn": wait.had_turn, "agreement_lock": wait.lock and turn_path(session)}
-                self._record_waiting_session(session)
-                defer_until(self, deadline, self._trigger(session=session.plain(), deadline=deadline, **common))
+                self._defer_to_trigger(session, deadline)
             if slot.is_due(1):
                 slot.leave(slot.reschedule_count)
             time.sleep(min(_RETRY_DELAY_S, left_s))
+
+    def _defer_to_trigger(self, session: TaskSession, deadline: float) -> NoReturn:
+        """Let a trigger continue the wait in the same session."""
+        self._record_waiting_session(session)
+        trigger = self._trigger(
+            session=session.plain(),
+            deadline=deadline,
+            coord_conn_id=self.coord_conn_id,
+            ttl=self.ttl,
+            handoff_ttl=self.handoff_ttl,
+            had_turn=self._wait.had_turn,
+            agreement_lock=None if self._wait.lock is None else turn_path(session),
+        )
+        defer_until(self, deadline, trigger)
 
     def _take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
         """Return the task's output and hand the session off, or return None if the lock is not free within `timeout` seconds."""

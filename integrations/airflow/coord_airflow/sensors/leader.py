@@ -166,18 +166,36 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     def _inspect_dag_run(self, context: "Context") -> None:
         """Check the rendered arguments, and find out what kind of run this is."""
-        run: Any = context["dag_run"]
         self.election = text("election", self.election)
         self.member = optional_text("member", self.member or None)
-        claim = self.claim or None if isinstance(self.claim, bool) else optional_text("claim", self.claim)
-        self.claim = None if claim is None else claim_name(claim, context["dag"], run)
-        if self.claim is not None:
-            self._literal_claim = CLAIMS + (f"{run.dag_id}/{run.run_id}" if claim is True else str(claim).strip("/"))
-            if run.run_type == "scheduled" and not run.clear_number:
-                self._due = due_time(context["dag"], run)
-                waits_in_standby = self.scope == "deployment" and self.on_not_leader != "skip"
-                if claim is True and waits_in_standby and not context["dag"].catchup:
-                    self._scheduled_at = run.run_after.timestamp()
+        claims_interval = self.claim is True
+        self._render_claim(context["dag"], context["dag_run"])
+        self._classify_run(context, claims_interval=claims_interval)
+
+    def _render_claim(self, dag: Any, run: Any) -> None:
+        """Replace the argument `claim` with the name of this run's claim, or with None."""
+        claim: str | Literal[True] | None
+        if isinstance(self.claim, bool):
+            claim = self.claim or None
+        else:
+            claim = optional_text("claim", self.claim)
+        self.claim = None if claim is None else claim_name(claim, dag, run)
+        if self.claim is None:
+            return
+        if claim is True:
+            self._literal_claim = f"{CLAIMS}{run.dag_id}/{run.run_id}"
+        else:
+            self._literal_claim = CLAIMS + str(claim).strip("/")
+
+    def _classify_run(self, context: "Context", *, claims_interval: bool) -> None:
+        """Find out who has asked for the run, and whether other deployments have it.  `claims_interval`: `claim` was True."""
+        run: Any = context["dag_run"]
+        is_due_by_timetable = run.run_type == "scheduled" and not run.clear_number
+        if is_due_by_timetable and self.claim is not None:
+            self._due = due_time(context["dag"], run)
+            waits_in_standby = self.scope == "deployment" and self.on_not_leader != "skip"
+            if claims_interval and waits_in_standby and not context["dag"].catchup:
+                self._scheduled_at = run.run_after.timestamp()
         if run.run_type != "scheduled" and not is_dag_test(run):  # the run of `dag.test()` counts as a scheduled one
             self._unscheduled_run = run
             self._is_only_run = self.unscheduled_timeout is not None
@@ -306,8 +324,10 @@ class LeaderSensor(HoldLimit, Interruptible):
 
         `keep_s`: seconds for which a waiting candidate keeps its place until the next check.
         """
-        check, session, hook = self._create_leader_check(context), self._candidate_session(context), CoordHook(self.coord_conn_id)
-        _ = hook._url  # read the connection now: Airflow must not be called from within our event loop
+        check = self._create_leader_check(context)
+        session = self._candidate_session(context)
+        hook = CoordHook(self.coord_conn_id)
+        hook._load_connection()  # Airflow must not be called from within our event loop
         try:
             answer = asyncio.run(self._check_in_cluster(hook, check, session, keep_s))
         except LostError as error:
@@ -322,19 +342,27 @@ class LeaderSensor(HoldLimit, Interruptible):
                 raise
             self.log.warning("%s; trying again", error)
             return None
-        self._candidate = None if session is None or isinstance(answer, MustNotRun) else (hook, session)
-        if not isinstance(answer, MustNotRun):
-            if answer is not None:
-                self._leave_claim_hint(context, check)
-            if answer is not None and session is not None:
-                self._outlast_cleared_tasks()
-                self._candidate = None
-            return answer
-        self._awaits_outcome = answer.is_pending and self.on_not_leader == "wait"
-        if self._awaits_outcome or (session is None and not answer.is_claimed and time.time() < self._standby_deadline()):
-            self.log.info("%s; waiting", escaped(answer.why))
+        if isinstance(answer, MustNotRun):
+            self._candidate = None
+            self._raise_unless_waiting(answer)
             return None
-        raise self._must_not_run_error(answer)
+        self._candidate = None if session is None else (hook, session)
+        if answer is None:
+            return None
+        self._leave_claim_hint(context, check)
+        if session is not None:
+            self._outlast_cleared_tasks()
+            self._candidate = None
+        return answer
+
+    def _raise_unless_waiting(self, answer: MustNotRun) -> None:
+        """End the task, unless it waits for the outcome of another run or for a takeover."""
+        self._awaits_outcome = answer.is_pending and self.on_not_leader == "wait"
+        can_take_over = self.scope == "deployment" and not answer.is_claimed
+        awaits_takeover = can_take_over and time.time() < self._standby_deadline()
+        if not (self._awaits_outcome or awaits_takeover):
+            raise self._must_not_run_error(answer)
+        self.log.info("%s; waiting", escaped(answer.why))
 
     def _leave_claim_hint(self, context: "Context", check: LeaderCheck) -> None:
         """Let the end of the run record its outcome in the claim."""
@@ -359,7 +387,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Raise unless a later task may work, although this sensor has not passed here.  `context`: of that task."""
         self._inspect_dag_run(context)
         hook = CoordHook(self.coord_conn_id)
-        _ = hook._url
+        hook._load_connection()
 
         async def query_cluster(check: LeaderCheck) -> int | MustNotRun | None:
             async with await hook.aopen(label=check.member) as client:
