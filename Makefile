@@ -184,9 +184,9 @@ test-lowest: deps ## test the lowest packages that coord allows, and those of Am
 test-pythons: deps ## run the quick tests with each supported Python
 	$(PYTHON) -m scripts.versions pythons
 
-test-airflows: deps-more ## test the oldest and the newest releases of Airflow, and its CeleryExecutor
+test-airflows: deps-more ## test older releases of Airflow, and its CeleryExecutor
 	$(PYTHON) -m scripts.versions airflow $(GO_ON) \
-	$(PYTHON) -m scripts.versions airflow-newest $(GO_ON) \
+	$(PYTHON) -m scripts.versions airflow-previous $(GO_ON) \
 	$(PYTHON) -m scripts.versions airflow-celery $(GO_ON) $(RESULT)
 
 test-deploy: setup-more ## test the Helm chart on Kubernetes' API server, and the container image; needs root

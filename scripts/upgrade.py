@@ -12,9 +12,9 @@ PINS = {
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
         *("constraints/airflow-oldest.in", "--constraint", "constraints/airflow.in"),
     ],
-    "airflow-newest.txt": [
+    "airflow-previous.txt": [
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
-        *("constraints/airflow-newest.in", "--constraint", "constraints/airflow.in"),
+        *("constraints/airflow-previous.in", "--constraint", "constraints/airflow.in"),
     ],
     "airflow-celery.txt": [
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),

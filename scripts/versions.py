@@ -1,4 +1,4 @@
-"""Runs tests with other versions: `lowest` packages, `mwaa`, `pythons`, the oldest `airflow`, `airflow-newest`, `airflow-celery`.
+"""Runs tests with other versions: `lowest` packages, `mwaa`, `pythons`, oldest `airflow`, `airflow-previous`, `airflow-celery`.
 
 With `--short`, `lowest`, `pythons` and `airflow` run only the few tests that each build has time for.
 """
@@ -45,7 +45,7 @@ SQLALCHEMY_2_TESTS = [
 #: The tests of `CoordHook`, which works with older releases of Airflow than the rest of the provider:
 #: docs/adr/0040-older-airflow.md.
 HOOK_TESTS = [f"tests/coord_airflow/{name}.py" for name in ("test_connection", "test_hook", "locks/test_plain_task")]
-#: These slow tests also run with the oldest and the newest Airflow, because they depend on how it loads DAGs and starts tasks.
+#: These slow tests also run with older releases of Airflow, because they depend on how it loads DAGs and starts tasks.
 SLOW_AIRFLOW_TESTS = [
     f"tests/coord_airflow/{name}.py" for name in ("test_testing_page", "deployment/test_stub", "locks/test_child_process")
 ]
@@ -183,12 +183,12 @@ def airflow() -> None:
         _run_tests(BUILD / "airflow-2", "", *HOOK_TESTS)
 
 
-def airflow_newest() -> None:
-    """Run DAGs with the newest Airflow, which may be a beta."""
-    newest = BUILD / "airflow-newest"
-    install(newest, PINS / "airflow-newest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-newest.in")])
-    _run_tests(newest, "not slow", "tests/coord_airflow")
-    _run_tests(newest, "slow", *SLOW_AIRFLOW_TESTS)
+def airflow_previous() -> None:
+    """Run DAGs with the minor release of Airflow before the newest one."""
+    previous = BUILD / "airflow-previous"
+    install(previous, PINS / "airflow-previous.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-previous.in")])
+    _run_tests(previous, "not slow", "tests/coord_airflow")
+    _run_tests(previous, "slow", *SLOW_AIRFLOW_TESTS)
 
 
 def airflow_celery() -> None:
@@ -208,7 +208,7 @@ if __name__ == "__main__":
         "mwaa": mwaa,
         "pythons": pythons,
         "airflow": airflow,
-        "airflow-newest": airflow_newest,
+        "airflow-previous": airflow_previous,
         "airflow-celery": airflow_celery,
     }
     commands[sys.argv[1]]()

@@ -50,7 +50,7 @@ class TopicEventTrigger(BaseEventTrigger):
     """
 
     def __init__(self, *, topic: str, group: str, coord_conn_id: str = CoordHook.default_conn_name, **kwargs: Any) -> None:
-        super().__init__(**kwargs)  # type: ignore[no-untyped-call]
+        super().__init__(**kwargs)
         require_path("topic", topic, str(topic))
         self.topic = topic
         self.group = group
