@@ -53,7 +53,8 @@ _MIN_REMAINING_S = 30.0
     "airflow-agent",
     epilog="""\b
 Examples:
-  coord airflow-agent --election /airflow/leader --member prod-eu
+  coord airflow-agent --election /airflow/leader --member prod-eu --health-url http://localhost:8080/api/v2/monitor/health
+  export AIRFLOW__API__BASE_URL=http://localhost:8080
   coord airflow-agent --election /airflow/leader --member prod-eu --on-lost 'logger prod-eu is standby'""",
 )
 @click.option("--election", type=ELECTION, required=True, help="The election of the deployments, as in LeaderSensor.")
@@ -108,7 +109,8 @@ def airflow_agent(
     On SIGTERM, the agent runs --on-lost to its end and resigns, and another deployment leads at once.  If the agent is killed,
     another one leads after --ttl, and --on-lost does not run.  While the cluster does not answer, the agent tries again.
 
-    While Airflow's scheduler is unhealthy, the agent resigns in the same way.  It is a candidate again afterwards.
+    While Airflow's scheduler is unhealthy, the agent resigns in the same way.  It is a candidate again afterwards.  Without a
+    health URL, the agent cannot check the scheduler, and prints a warning.
 
     Each deployment needs its own name.  If another agent already has the name, this one reports that on stderr and waits.
 
@@ -117,15 +119,22 @@ def airflow_agent(
     if len(member.encode()) > LABEL_BYTES_MAX:  # the cluster would truncate it, so two names could become equal
         raise click.BadParameter(f"the name is longer than {LABEL_BYTES_MAX} bytes", param_hint="--member")
     _check_ttl(settings, ttl, min_remaining)
-    health = _make_health_check(health_url, health_interval)
+    health = _make_health_check(settings, health_url, health_interval)
     return asyncio.run(_run_agent(Participation(settings, election, group, member, ttl, health), on_elected, on_lost))
 
 
-def _make_health_check(url: str | None, interval: float) -> SchedulerHealth:
+def _make_health_check(settings: Settings, url: str | None, interval: float) -> SchedulerHealth:
     if not interval:
         raise click.BadParameter("it must be greater than 0", param_hint="--health-interval")
     if url is None:
-        return SchedulerHealth(url_from(os.environ), interval, is_given=False)
+        default_url = url_from(os.environ)
+        if default_url is None:
+            settings.note(
+                "coord: the agent has no health URL, so this deployment can lead even if its scheduler stops or hangs. Pass"
+                " --health-url http://HOST:PORT/api/v2/monitor/health, or set AIRFLOW__API__BASE_URL to an http:// or https:// URL"
+                " without a password. '--health-url none' turns this warning off"
+            )
+        return SchedulerHealth(default_url, interval, is_given=False)
     if url != "none" and not is_http_url(url):
         raise click.BadParameter("use an http:// or https:// URL without a password, or 'none'", param_hint="--health-url")
     return SchedulerHealth(None if url == "none" else url, interval, is_given=True)

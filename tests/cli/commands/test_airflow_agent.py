@@ -83,7 +83,7 @@ def test_second_agent_with_the_same_name_does_not_campaign_until_the_first_exits
     """Sensors distinguish deployments by name, so the sensors of both deployments would pass."""
     with agent(cluster, "/a/name", "eu") as first:
         until(lambda: leading(client, "/a/name") == "eu", what="the first leading")
-        with agent(cluster, "/a/name", "eu") as second:
+        with agent(cluster, "/a/name", "eu", "--health-url", "none") as second:
             assert second.stderr is not None
             assert f"another agent has the name eu, on {socket.gethostname()}, process {first.pid}" in second.stderr.readline()
             assert not client.election("/a/name").candidates()
@@ -219,6 +219,49 @@ def test_agent_resigns_while_its_scheduler_is_unhealthy(cluster: Dev, client: Cl
             second.terminate()
             second.wait(TIMEOUT_S)
         until(lambda: said.read_text() == "up\ndown\nup\n", what="the first leading again")
+
+
+def stderr_until_elected(cluster: Dev, client: Client, variables: dict[str, str], *options: str) -> str:
+    """Run an agent with only these variables of Airflow until it leads, and return its messages."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("AIRFLOW")}
+    with agent(cluster, "/a/note", "eu", *options, env=environment | variables) as process:
+        until(lambda: leading_pid(client, "/a/note") == process.pid, what="the agent leading")
+        process.terminate()
+        return process.communicate(timeout=TIMEOUT_S)[1]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {},
+        {"AIRFLOW__API__BASE_URL": ""},
+        {"AIRFLOW__API__BASE_URL": "/airflow"},
+        {"AIRFLOW__API__BASE_URL": "http://user:secret@127.0.0.1:1"},
+        {"AIRFLOW__CORE__EXECUTION_API_SERVER_URL": "127.0.0.1:1/execution/"},
+    ],
+    ids=["not set", "empty", "only a path", "password", "no scheme"],
+)
+def test_agent_without_a_health_url_warns_once_and_leads(cluster: Dev, client: Client, variables: dict[str, str]) -> None:
+    stderr = stderr_until_elected(cluster, client, variables)
+    assert stderr.count("no health URL") == 1
+    assert "--health-url" in stderr
+    assert "secret" not in stderr
+
+
+@pytest.mark.more
+def test_agent_does_not_warn_with_a_health_url_or_with_the_check_turned_off(cluster: Dev, client: Client, airflow: Airflow) -> None:
+    airflow.answers = [(200, HEALTHY)]
+    assert "health" not in stderr_until_elected(cluster, client, {}, "--health-url", "none")
+    assert "health" not in stderr_until_elected(cluster, client, {}, "--health-url", airflow.url)
+    assert "health" not in stderr_until_elected(cluster, client, {"AIRFLOW__API__BASE_URL": airflow.url})
+
+
+def test_empty_health_url_is_refused(cluster: Dev) -> None:
+    """A shell variable that is not set must not turn the check off."""
+    refused = coord_in_process("--url", cluster.url, "airflow-agent", "--election", "/a", "--member", "eu", "--health-url", "")
+    assert refused.returncode == Exit.USAGE
+    assert "--health-url" in refused.stderr
 
 
 @pytest.mark.parametrize("bad", [(200, UNHEALTHY), (503, b""), (200, b"<html>"), (200, b"[]"), (200, b"{}")])
