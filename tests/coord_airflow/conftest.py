@@ -94,7 +94,8 @@ class Run:
 
     def __init__(self, run: "DagRun") -> None:
         self.state = str(run.state)
-        self.instances = {instance.task_id: instance for instance in run.get_task_instances()}
+        self.all_instances = run.get_task_instances()
+        self.instances = {instance.task_id: instance for instance in self.all_instances}
 
     @property
     def states(self) -> dict[str, str]:

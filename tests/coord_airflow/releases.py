@@ -12,8 +12,9 @@ except ModuleNotFoundError:  # Airflow 3.1 and older
 
     DagBag, sync_bag_to_db = dagbag.DagBag, getattr(dagbag, "sync_bag_to_db", None)
 
-__all__ = ["DagBag", "has_form", "keep_api_server", "marks_of", "needs_watchers", "sync_bag_to_db"]
+__all__ = ["DagBag", "has_form", "keep_api_server", "marks_of", "needs_loops", "needs_watchers", "sync_bag_to_db"]
 
+needs_loops = pytest.mark.skipif(AIRFLOW < (3, 4), reason="this Airflow has no task loops")
 needs_watchers = pytest.mark.skipif(AIRFLOW < WATCHERS, reason="this Airflow has no asset watchers that confirm their events")
 has_form = pytest.mark.skipif(AIRFLOW < (3, 2), reason="this Airflow has no form with the fields of a provider")
 

@@ -13,7 +13,7 @@ from coord_airflow.runs.run_lock import RunLocks, retry_during_outage
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States
 from coord_airflow.section_end import SectionEnd
-from coord_airflow.session import QUARANTINE_S, Seconds, output
+from coord_airflow.session import QUARANTINE_S, Seconds, is_in_loop, output
 from coord_airflow.templates import template
 from coord_core.aliases import released_names
 from coord_core.errors import LockLost
@@ -70,6 +70,8 @@ class ReleaseOperator(SectionEnd):
         slot = Slot(context)
         while True:
             states = self._section_states(context)
+            if _is_before_next_iteration(context, states):
+                return states
             unfinished = next((name for (name, _), state in states.items() if state not in ENDED), None)
             if unfinished is None or not retry_during_outage(self._is_resource_held, slot):
                 return states
@@ -96,3 +98,11 @@ class ReleaseOperator(SectionEnd):
                 " another task may have run at the same time",
                 token=token,
             )
+
+
+def _is_before_next_iteration(context: Any, states: States) -> bool:
+    """Return whether a loop has left the section, and has not reached it again.
+
+    A loop does not wait for teardowns, and Airflow reports only the states of its latest iteration.
+    """
+    return is_in_loop(context.get("ti")) and all(state is None for state in states.values())

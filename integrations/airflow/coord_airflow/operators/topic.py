@@ -12,7 +12,7 @@ from airflow.sdk import BaseOperator
 from coord_airflow.fence import Fence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.mapping import partial_with_path
-from coord_airflow.session import TaskSession
+from coord_airflow.session import TaskSession, for_iteration
 from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import OutcomeUnknown
 
@@ -32,7 +32,7 @@ class TopicPublishOperator(BaseOperator):
     `key`, `headers`: the key and the headers of the message.
 
     `idempotency_key`: within seven days, only the first message with this key is published, and later calls return its offset.
-    The default is a key for this task of this DAG run.
+    The default is a key for this task of this DAG run, and in a task loop for this iteration.
 
     `fence`: the output of a task that took a lock, or of a `LeaderSensor`.  If that lock or leadership is lost when the message
     would be added, the operator publishes nothing and raises `StaleToken`.
@@ -67,7 +67,9 @@ class TopicPublishOperator(BaseOperator):
         headers: Any = {
             _text_or_bytes("headers", name): _text_or_bytes("headers", value) for name, value in (self.headers or {}).items()
         }
-        name = optional_text("idempotency_key", self.idempotency_key or None) or TaskSession.of(context).name
+        name = optional_text("idempotency_key", self.idempotency_key or None)
+        if not name:
+            name = for_iteration(TaskSession.of(context).name, context["ti"])
         once = f"/airflow/published/{sha256(name.encode()).hexdigest()}"
         held = None if self.fence is None else Fence(self.fence)
         fence = None if held is None else (held.path, held.token)

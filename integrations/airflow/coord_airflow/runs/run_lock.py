@@ -11,6 +11,8 @@ So each task renders the path, and reads the name of the session that holds it:
 
 The taker's id keeps two sections of one run with the same path apart.  `/airflow/HASH/TAKER` is also a lock, the *turn*: its holder
 is the only task that waits for the section's lock.  A second one would wait for its own run.
+
+In a task loop, only TASK depends on the iteration.  So an iteration goes on under a lock that an earlier one has not released yet.
 """
 
 import logging
@@ -26,7 +28,7 @@ from coord_airflow.runs.lease import Lease, is_usable
 from coord_airflow.runs.shape import Section, is_in, mapped_group, sections, takes
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States, blocked_by_past, context_of, count, states_beside, states_of
-from coord_airflow.session import TaskSession, deployment_name, hashed_path, label_of
+from coord_airflow.session import TaskSession, deployment_name, for_iteration, hashed_path, label_of
 from coord_core.errors import LeadershipLost, LockLost, LostError, OutcomeUnknown, RetryableError
 from coord_core.text import escape_log
 
@@ -103,7 +105,7 @@ class RunLock:
     def session(self) -> TaskSession:
         """Return the session in which the running task waits for the lock."""
         ti, owner = self._ti, self.owner
-        task = hashed_path(ti.task_id, ti.map_index, self._name)[-12:]
+        task = for_iteration(hashed_path(ti.task_id, ti.map_index, self._name), ti)[-12:]
         return TaskSession(f"{owner._folder()}/{owner._name}/{task}", ti.try_number, str(ti.id), label_of(ti))
 
     @cached_property
@@ -215,7 +217,9 @@ class RunLock:
 
     def is_retaken(self, held: Mapping[str, Any]) -> bool:
         """Return whether a task other than the taker has acquired this lock."""
-        return not held["session"]["name"].endswith(hashed_path(self._taker.task_id, self._index, self._name)[-12:])
+        taker = hashed_path(self._taker.task_id, self._index, self._name)
+        taker_in_this_iteration = for_iteration(taker, self._ti)
+        return not held["session"]["name"].endswith((taker[-12:], taker_in_this_iteration[-12:]))
 
     def release_if_idle(self, held: Mapping[str, Any]) -> None:
         """Release the lock at the end of a task if the run would keep it for nothing."""

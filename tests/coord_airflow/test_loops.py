@@ -1,0 +1,171 @@
+"""Task loops: all iterations of a task have the same id and map index, but a later iteration is not a retry."""
+
+# ruff: noqa: F811 -- fixtures are imported
+
+from datetime import timedelta
+from hashlib import sha256
+
+import pytest
+from airflow.sdk import DAG, task, task_group
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
+from coord_airflow.operators.topic import TopicPublishOperator
+from coord_airflow.policy import leader_only
+from coord_airflow.runs.slots import Slot
+from coord_airflow.runs.states import states_of
+from coord_airflow.sections import locked_section
+from coord_airflow.sensors.leader import LeaderSensor
+from coord_airflow.session import hashed_path
+
+from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture
+from tests.coord_airflow.releases import needs_loops
+
+pytestmark = needs_loops
+
+
+def payloads(client) -> list[str]:
+    return [message.payload.decode() for message in client.topic("/pages").read(0, 100)]
+
+
+def tries(result, task_id: str) -> list[tuple[str, int]]:
+    """Return the state and the number of tries of each iteration."""
+    return [(str(each.state), each.try_number) for each in result.all_instances if each.task_id == task_id]
+
+
+def fail_first_try(context, *_):
+    assert context["ti"].try_number > 1
+
+
+class FailingAfterPublishing(TopicPublishOperator):
+    def execute(self, context):
+        offset = super().execute(context)
+        fail_first_try(context)
+        return offset
+
+
+def test_each_iteration_publishes_once_although_it_is_retried(client, run):
+    with DAG("pages", schedule=None, default_args={"retries": 1, "retry_delay": timedelta(milliseconds=1)}) as dag:
+
+        @task_group
+        def fetch():
+            FailingAfterPublishing(task_id="announce", topic="/pages", value="{{ loop.index }}")
+
+        fetch.loop(max_iterations=3)
+    assert tries(run(dag), "fetch.announce") == [("success", 2)] * 3
+    assert payloads(client) == ["1", "2", "3"]
+
+
+@pytest.mark.more
+def test_mapped_task_publishes_each_item_in_each_iteration(client, run):
+    with DAG("mapped_pages", schedule=None) as dag:
+
+        @task_group
+        def fetch():
+            TopicPublishOperator.partial(task_id="announce", topic="/pages").expand(value=["a", "b", "c"])
+
+        fetch.loop(max_iterations=2)
+    assert run(dag).state == "success"
+    assert sorted(payloads(client)) == list("aabbcc")
+
+
+def test_first_iteration_and_tasks_outside_a_loop_keep_their_released_keys(client, run):
+    """A task that an earlier release has run, and that is retried after an upgrade, must not publish again."""
+
+    def publish_as_released(context):
+        ti = context["ti"]
+        name = hashed_path("tests", ti.dag_id, ti.run_id, ti.task_id, -1)
+        client.topic("/pages").publish(b"earlier", once=f"/airflow/published/{sha256(name.encode()).hexdigest()}")
+
+    with DAG("upgraded_pages", schedule=None, default_args={"topic": "/pages"}) as dag:
+
+        @task_group
+        def fetch():
+            TopicPublishOperator(task_id="announce", value="{{ loop.index }}", pre_execute=publish_as_released)
+
+        TopicPublishOperator(task_id="start", value="start", pre_execute=publish_as_released) >> fetch.loop(max_iterations=2)
+    assert run(dag).state == "success"
+    assert payloads(client) == ["earlier", "earlier", "2"]
+
+
+@task
+def work(path="/table", *, loop=None):
+    with CoordHook().open() as client:
+        assert client.lock(path).holder() is not None
+        client.topic("/pages").publish(b"%d" % loop.index)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("path", ["/table", "/table/{{ loop.index }}"])
+@pytest.mark.parametrize("overtaken_by", ["gate", "lock", "work"])
+def test_next_iteration_can_overtake_unlock(client, run, path, overtaken_by):
+    """Airflow starts the next iteration without waiting for a teardown."""
+    started = set()
+
+    def start_late(context):
+        has_next_iteration = states_of(context["ti"], {"fetch.unlock"}) != {("fetch.unlock", -1): "running"}
+        is_late = {"gate": has_next_iteration, "lock": 2 in started, "work": "2" in payloads(client)}[overtaken_by]
+        if context["loop"].index == 1 and not is_late:
+            Slot(context).leave()
+
+    with DAG("overtaken", schedule=None) as dag:
+
+        @task_group
+        def fetch():
+            lock = AcquireLockOperator(task_id="lock", lock=path, timeout=30, pre_execute=lambda it: started.add(it["loop"].index))
+            unlock = ReleaseLockOperator(task_id="unlock", held=lock.output, pre_execute=start_late)
+            lock >> work(path) >> unlock.as_teardown(setups=lock)
+
+        fetch.loop(max_iterations=2)
+    assert tries(run(dag), "fetch.unlock") == [("success", 1)] * 2
+    assert payloads(client) == ["1", "2"]
+    assert [client.lock(each).holder() for each in ("/table", "/table/1", "/table/2")] == [None] * 3
+
+
+@pytest.mark.more
+def test_late_unlock_does_not_keep_the_lock_for_a_section_that_has_not_started(client, run):
+    """The next iteration may need the lock before that section."""
+    started = set()
+
+    def start_late(context):
+        if 2 not in started:
+            Slot(context).leave()
+
+    with DAG("two_sections", schedule=None) as dag:
+
+        @task_group
+        def fetch():
+            with locked_section("/table", timeout=30, pre_execute=lambda it: started.add(it["loop"].index)):
+                first = work()
+            lock = AcquireLockOperator(task_id="take", lock="/table")
+            unlock = ReleaseLockOperator(task_id="release", held=lock.output, pre_execute=start_late)
+            first >> lock >> work() >> unlock.as_teardown(setups=lock)
+
+        fetch.loop(max_iterations=2)
+    assert tries(run(dag), "fetch.release") == [("success", 1)] * 2
+    assert payloads(client) == ["1", "1", "2", "2"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("leader", "expected"), [("tests", ["1", "2"]), ("other", [])])
+def test_loop_in_a_section_works_only_in_the_leader(client, run, campaign, leader, expected):
+    campaign(leader)
+    with DAG("locked_loop", schedule=None) as dag, locked_section("/table"):
+        task_group(group_id="fetch")(lambda: work()).loop(max_iterations=2)
+    leader_only("/leader", on_not_leader="skip")(dag)
+    assert run(dag).state == "success"
+    assert payloads(client) == expected
+    assert client.lock("/table").holder() is None
+
+
+@pytest.mark.more
+def test_task_after_a_loop_fails_if_it_cannot_check_a_sensor_in_the_loop(client, run, campaign):
+    campaign("tests")
+    with DAG("sensor_in_loop", schedule=None, default_args={"topic": "/pages"}) as dag:
+
+        @task_group
+        def fetch():
+            LeaderSensor(task_id="leads", election="/leader") >> TopicPublishOperator(task_id="page", value="{{ loop.index }}")
+
+        fetch.loop(max_iterations=2) >> TopicPublishOperator(task_id="after", value="after")
+    assert run(dag).states["after"] == "failed"
+    assert payloads(client) == ["1", "2"]
