@@ -64,10 +64,10 @@ def test_message_range_is_redelivered_until_airflow_has_stored_its_event(client:
     assert asyncio.run(watch()) == [(0, 3, 0), (0, 5, 0), (5, 7, 5)]
 
 
-def test_watchers_share_a_stream_only_if_connection_topic_and_group_are_the_same():
-    changes = [{}, {}, {"topic": "/other"}, {"group": "other"}, {"coord_conn_id": "other"}]
+def test_watchers_share_a_stream_only_if_all_their_arguments_are_the_same():
+    changes = [{}, {}, {"topic": "/other"}, {"group": "other"}, {"coord_conn_id": "other"}, {"election": "/leader"}]
     first, *others = (TopicEventTrigger(**{"topic": "/orders", "group": "etl"} | each).shared_stream_key() for each in changes)
-    assert [key == first for key in others] == [True, False, False, False]
+    assert [key == first for key in others] == [True, False, False, False, False]
 
 
 async def test_each_message_range_becomes_one_event():

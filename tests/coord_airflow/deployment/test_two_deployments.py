@@ -13,8 +13,10 @@ from pathlib import Path
 import pytest
 
 import coord_core
+from tests.coord_airflow.releases import needs_loops, needs_watchers
 from tests.coord_airflow.runs import Api, Run, poll_slowly
 from tests.coord_airflow.stack import COORD, Stack
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -535,3 +537,126 @@ def test_standby_with_a_snapshot_of_the_leader_leaves_its_locks_and_claims_alone
         assert tasks.journal(dag_id) == [f"charge in old under the lock of old: {dag_id}"]
         wait_for_outcome(originals[dag_id], "success")
     assert tasks.journal("no_sensor") == [f"charge in {name} under the lock of {name}: no_sensor" for name in ("old", "new")]
+
+
+WATCHED = """
+from airflow.sdk import Asset, AssetWatcher
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.triggers.watch import TopicEventTrigger
+
+trigger = TopicEventTrigger(topic="/NAME", group="warehouse", election=ELECTION)
+orders = Asset("NAME", watchers=[AssetWatcher(name="NAME", trigger=trigger)])
+
+with DAG("NAME", schedule=[orders], tags=[ELECTION]):
+
+    @task
+    def load(triggering_asset_events=None):
+        with (FOLDER / "NAME.journal").open("a") as journal:
+            for event in triggering_asset_events[orders]:
+                for message in CoordHook().read(**event.extra["payload"]):
+                    journal.write(f"{message.offset:02} in {os.environ['AIRFLOW__COORD__DEPLOYMENT']}\\n")
+
+    load()
+"""
+
+
+def start_watchers(sites: list[Site], name: str) -> None:
+    """Let "old" lead, and deploy a DAG that watches the topic of this name."""
+    old, new = sites
+    old.lead()
+    new.start_agent()
+    for site in sites:
+        site.deploy(name, WATCHED.replace("NAME", name))
+    poll_slowly(lambda: all(site.api.has_parsed(name) for site in sites), "both have the DAG")
+
+
+def publish_event(topic: coord_core.DistributedTopic) -> None:
+    """Publish a message, and wait until a deployment has stored its event."""
+    offset = topic.publish(b"an order").offset
+    poll_slowly(lambda: topic.committed("warehouse") == offset + 1, "the message is committed")
+
+
+def transfer_to(site: Site) -> None:
+    subprocess.run([COORD, "elections", "transfer", site.election], check=True)
+    site.wait_until_leader()
+
+
+@needs_watchers
+def test_watcher_gives_all_messages_to_the_leader(sites: list[Site], tasks: Tasks, client: coord_core.Client):
+    old, new = sites
+    start_watchers(sites, "watched")
+    for _ in range(10):
+        publish_event(client.topic("/watched"))
+    poll_slowly(lambda: len(tasks.journal("watched")) >= 10, "the runs have passed their sensors")
+    transfer_to(new)
+    for _ in range(10):
+        publish_event(client.topic("/watched"))
+    poll_slowly(lambda: len(tasks.journal("watched")) >= 20, "all messages are processed")
+    for run in (*old.api.runs("watched"), *new.api.runs("watched")):
+        run.wait()
+    assert sorted(tasks.journal("watched")) == [f"{offset:02} in {'old' if offset < 10 else 'new'}" for offset in range(20)]
+
+
+@needs_watchers
+def test_event_from_before_a_takeover_fails_its_run_and_can_be_repeated(sites: list[Site], tasks: Tasks, client: coord_core.Client):
+    """Both ways of topics.md: copy the event to the leader, or clear the run when its deployment leads again."""
+    old, new = sites
+    start_watchers(sites, "stranded")
+    publish_event(client.topic("/stranded"))
+    first = old.api.scheduled_run("stranded")
+    first.wait()
+    old.stack.kill("scheduler")
+    try:
+        publish_event(client.topic("/stranded"))
+        take_over(old, new)
+    finally:
+        old.stack.start("scheduler")
+    poll_slowly(lambda: len(old.api.runs("stranded")) == 2, "the event has a run")
+    [run] = [run for run in old.api.runs("stranded") if run.run_id != first.run_id]
+    run.wait("failed")
+    assert tasks.journal("stranded") == ["00 in old"]
+
+    [event] = old.api.call("GET", f"/api/v2/dags/stranded/dagRuns/{run.run_id}/upstreamAssetEvents")["asset_events"]
+    [asset] = new.api.call("GET", "/api/v2/assets?name_pattern=stranded")["assets"]
+    new.api.call("POST", "/api/v2/assets/events", {"asset_id": asset["id"], "extra": event["extra"]})
+    new.api.scheduled_run("stranded").wait()
+
+    old.start_agent()
+    take_over(new, old)
+    run.clear_all()
+    run.wait()
+    assert tasks.journal("stranded") == ["00 in old", "01 in new", "01 in old"]
+
+
+LOOPED = """
+from airflow.sdk import task_group
+from coord_airflow.sections import locked_section
+
+with DAG("looped", schedule=None, tags=[ELECTION]):
+
+    @task(retries=0)
+    def load():
+        (FOLDER / "looped.busy").touch(exist_ok=False)
+        time.sleep(2)
+        (FOLDER / "looped.busy").unlink()
+
+    @task_group
+    def pages():
+        with locked_section("/looped"):
+            load()
+
+    pages.loop(max_iterations=7)
+"""
+
+
+@needs_loops
+def test_section_in_a_loop_excludes_another_run_and_no_unlock_fails(sites: list[Site], client: coord_core.Client):
+    old, _ = sites
+    old.lead()
+    old.deploy("looped", LOOPED)
+    runs = [old.api.run("looped") for _ in range(2)]
+    until(lambda: all(run.state() in ("success", "failed") for run in runs), "both runs have ended", timeout_s=900, poll_s=2)
+    for run in runs:
+        tries = [(task["state"], task["try_number"]) for task in run.tasks() if task["task_id"] in ("pages.load", "pages.unlock")]
+        assert tries == [("success", 1)] * 14
+    poll_slowly(lambda: client.lock("/looped").holder() is None, "the lock is free")

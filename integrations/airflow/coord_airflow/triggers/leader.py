@@ -9,8 +9,8 @@ from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.leader_check import LeaderCheck, MustNotRun
-from coord_airflow.triggers.base import ChangeLogger, SessionTrigger
-from coord_core import AsyncClient, AsyncWatch, LostError, OutcomeUnknown, RetryableError
+from coord_airflow.triggers.base import ChangeLogger, SessionTrigger, wait_for_leader_change
+from coord_core import AsyncClient, OutcomeUnknown, RetryableError
 
 #: Seconds between two checks of leases and claims.  The cluster reports a new leader at once.
 _POLL_INTERVAL_S = 5.0
@@ -42,7 +42,7 @@ class LeaderTrigger(BaseTrigger):
         async with await CoordHook(self.coord_conn_id).aopen(label=f"{check.member}: waits for {check.election}") as client:
             leaders = client.election(check.election).observe()
             while time.time() < self.deadline and not await self._has_leadership_result(check, client, change_logger):
-                await _wait_for_leader_change(leaders, min(_POLL_INTERVAL_S, self.deadline - time.time()))
+                await wait_for_leader_change(leaders, min(_POLL_INTERVAL_S, self.deadline - time.time()))
         yield TriggerEvent({"deadline": self.deadline})
 
     async def _has_leadership_result(self, check: LeaderCheck, client: AsyncClient, change_logger: ChangeLogger) -> bool:
@@ -55,15 +55,6 @@ class LeaderTrigger(BaseTrigger):
             change_logger.report(f"{answer.why}; waiting")
             return False
         return answer is not None
-
-
-async def _wait_for_leader_change(leaders: "AsyncWatch[Any]", timeout_s: float) -> None:
-    """Return when the leader changes, or after `timeout_s`."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            await anext(leaders)
-    except (TimeoutError, RetryableError, OutcomeUnknown, LostError):
-        pass
 
 
 class CandidateTrigger(SessionTrigger):

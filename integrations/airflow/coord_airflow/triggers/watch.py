@@ -5,6 +5,9 @@ starts only a few DAG runs, and Airflow's database holds no messages.
 
 Rule: a range is committed only after Airflow has stored its event.  If the triggerer or the cluster fails before that, the next
 event covers the same messages again, perhaps in another range: each message is delivered at least once.
+
+Rule: with an election, leadership decides whether a range becomes an event, but not whether it is committed.  A stored event starts
+a run, so its messages must not start another one in the next leader.
 """
 
 import asyncio
@@ -16,7 +19,10 @@ from airflow.triggers.base import BaseEventTrigger, TriggerEvent
 
 from coord_airflow.compat import AdvanceItem, AirflowNotFoundException, SharedStreamProducer
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.leader_check import _read_session_ttl_s
+from coord_airflow.session import deployment_name
 from coord_airflow.templates import require_path
+from coord_airflow.triggers.base import ChangeLogger, wait_for_leader_change
 from coord_core.errors import CoordError, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.text import escape_log
 
@@ -33,6 +39,8 @@ _RETRY_DELAY_S = 1.0
 #: Seconds between two tries after an error that a user has to fix.  Airflow would restart a failed trigger at once, again and
 #: again.
 _PERMANENT_ERROR_DELAY_S = 60.0
+#: Seconds between two checks of the leader's lease while the watcher waits.  The cluster reports a new leader at once.
+_POLL_INTERVAL_S = 5.0
 #: Temporary errors.  The next event repeats the messages that were not committed.
 _TEMPORARY_ERRORS = (RetryableError, OutcomeUnknown, LostError, NotHolder, NotFound)
 
@@ -46,23 +54,42 @@ class TopicEventTrigger(BaseEventTrigger):
         with DAG("import_orders", schedule=[orders]): ...
 
     The event's payload is `{"topic", "start", "end"}`; `CoordHook().read(**payload)` returns the messages.  If several Airflow
-    deployments use the same group, one of them gets the events, and another one takes over when that one fails.
+    deployments use the same group, each event goes to any one of them.
+
+    `election`: take messages only while this deployment, `[coord] deployment`, leads the election of `coord airflow-agent`.  While
+    no deployment leads, they wait on the topic.
     """
 
-    def __init__(self, *, topic: str, group: str, coord_conn_id: str = CoordHook.default_conn_name, **kwargs: Any) -> None:
+    def __init__(
+        self,
+        *,
+        topic: str,
+        group: str,
+        election: str | None = None,
+        coord_conn_id: str = CoordHook.default_conn_name,
+        **kwargs: Any,
+    ) -> None:
         super().__init__(**kwargs)
         require_path("topic", topic, str(topic))
+        if election is not None:
+            require_path("election", election, str(election))
         self.topic = topic
         self.group = group
+        self.election = election
         self.coord_conn_id = coord_conn_id
 
     def serialize(self) -> tuple[str, dict[str, Any]]:
         arguments = {"topic": self.topic, "group": self.group, "coord_conn_id": self.coord_conn_id}
+        if self.election is not None:  # Airflow identifies a stored trigger by its arguments, so add no default.
+            arguments["election"] = self.election
         return f"{type(self).__module__}.{type(self).__qualname__}", arguments
 
     def shared_stream_key(self) -> Hashable:
         """Return the name of the stream.  Airflow confirms that it stored an event only to triggers with a shared stream."""
-        return type(self).__qualname__, self.coord_conn_id, self.topic, self.group
+        key = type(self).__qualname__, self.coord_conn_id, self.topic, self.group
+        if self.election is None:
+            return key
+        return *key, self.election
 
     @classmethod
     def create_shared_stream_producer(cls, kwargs: dict[str, Any]) -> "Ranges":
@@ -79,9 +106,13 @@ class TopicEventTrigger(BaseEventTrigger):
 class Ranges(SharedStreamProducer):
     """Yields the group's unprocessed messages in ranges, the next one after the previous one was committed or refused."""
 
-    def __init__(self, *, topic: str, group: str, coord_conn_id: str = CoordHook.default_conn_name) -> None:
+    def __init__(
+        self, *, topic: str, group: str, election: str | None = None, coord_conn_id: str = CoordHook.default_conn_name
+    ) -> None:
         self.topic = topic
         self.group = group
+        self.election = election
+        self._change_logger = ChangeLogger()
         self._hook = CoordHook(coord_conn_id)
         self._client: AsyncClient | None = None
         self._topic: AsyncDistributedTopic | None = None
@@ -92,11 +123,15 @@ class Ranges(SharedStreamProducer):
         """Yield each range together with its end, the offset to commit."""
         while True:
             try:
-                topic = self._topic = await self._open_topic()
+                client = await self._get_client()
+                await self._wait_until_leader(client)
+                topic = self._topic = client.topic(self.topic)
                 # While this subscription is open, no other process commits for the group.
                 async with topic.subscribe("earliest", group=self.group, commit=False) as messages:
                     start = (await anext(messages)).offset
                     end = min(start + RANGE_MAX, await _read_end_offset(topic))
+                    if not await self._may_take_messages(client):
+                        continue  # Leave the group without a commit, so that the leader gets these messages.
                     self._processed.clear()
                     yield {"topic": self.topic, "start": start, "end": end}, end
                     await self._processed.wait()
@@ -107,10 +142,28 @@ class Ranges(SharedStreamProducer):
                 logger.error("the asset watcher of topic %s cannot start: %s; trying again every minute", self.topic, error)
                 await asyncio.sleep(_PERMANENT_ERROR_DELAY_S)
 
-    async def _open_topic(self) -> "AsyncDistributedTopic":
+    async def _get_client(self) -> "AsyncClient":
         if self._client is None:
             self._client = await self._hook.aopen(label=f"asset watcher of {self.group}")
-        return self._client.topic(self.topic)
+        return self._client
+
+    async def _wait_until_leader(self, client: "AsyncClient") -> None:
+        if self.election is None:
+            return
+        async with client.election(self.election).observe() as leaders:
+            while not await self._may_take_messages(client):
+                await wait_for_leader_change(leaders, _POLL_INTERVAL_S)
+
+    async def _may_take_messages(self, client: "AsyncClient") -> bool:
+        if self.election is None:
+            return True
+        member = deployment_name()
+        why = await _why_not_leader(client, self.election, member)
+        if why is not None:
+            self._change_logger.report(f"the asset watcher of topic {self.topic} waits: {why}")
+            return False
+        self._change_logger.report(f"the asset watcher of topic {self.topic} takes messages: {member} leads {self.election}")
+        return True
 
     async def advance(self, batch: Sequence[AdvanceItem]) -> None:
         """Commit the ranges whose events Airflow has stored.  The next event repeats the others."""
@@ -137,6 +190,24 @@ class Ranges(SharedStreamProducer):
     async def aclose(self) -> None:
         if self._client is not None:
             await self._client.close()
+
+
+async def _why_not_leader(client: "AsyncClient", path: str, member: str) -> str | None:
+    """Return why a new run of this deployment may not pass its `LeaderSensor`, or None if the deployment leads."""
+    election = client.election(path)
+    leader = await election.leader()
+    if leader is None:
+        return f"no deployment leads {path}"
+    if leader.owner.label != member:
+        return f"{leader.owner.label} leads {path}, not {member}"
+    # A healthy agent renews its lease after each third of the TTL.  With the default TTL, half is the sensor's `min_remaining`.
+    ttl_s = await _read_session_ttl_s(client, leader.session) or 0
+    left_ms = await client.session_lease_left_ms(leader.session) or 0
+    if left_ms / 1000 < ttl_s / 2:
+        return f"{member} leads {path}, but its agent has not renewed its lease, and may be dead"
+    if not await election.is_leader(leader.epoch):
+        return f"{member} stops leading {path}"
+    return None
 
 
 async def _read_end_offset(topic: "AsyncDistributedTopic") -> int:

@@ -1,0 +1,163 @@
+"""An asset watcher with an `election` takes messages only while its deployment leads."""
+
+# ruff: noqa: F811 -- fixtures are imported
+
+import asyncio
+import logging
+import random
+from contextvars import ContextVar
+
+import pytest
+from airflow.providers.standard.operators.empty import EmptyOperator
+from airflow.sdk import DAG, Asset, AssetAlias, AssetWatcher
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.policy import leader_only
+
+from coord_core import InvalidRequest
+from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture
+from tests.support.waiting import until
+
+pytest.importorskip("airflow.triggers.shared_stream", reason="asset watchers need Airflow 3.3")
+from airflow.providers.common.messaging.triggers.msg_queue import MessageQueueTrigger
+from airflow.triggers.shared_stream import AdvanceItem, AdvanceOutcome
+from coord_airflow.triggers.watch import TopicEventTrigger
+
+ORDERS = {"topic": "/orders", "group": "etl"}
+DEPLOYMENT = ContextVar("deployment")
+
+
+class Watchers:
+    """The watchers of the deployments "eu" and "us"."""
+
+    def __init__(self):
+        _, arguments = TopicEventTrigger(**ORDERS, election="/leader").serialize()
+        self.producers = {name: TopicEventTrigger.create_shared_stream_producer(arguments) for name in ("eu", "us")}
+        self.events = asyncio.Queue()
+        self.tasks = [asyncio.create_task(self._watch(name)) for name in self.producers]
+
+    async def _watch(self, name):
+        DEPLOYMENT.set(name)
+        async for messages, end in self.producers[name].open_stream():
+            self.events.put_nowait((name, messages["start"], end))
+
+    async def resolve(self, event, is_stored=True):
+        name, _, end = event
+        await self.producers[name].advance([AdvanceItem(end, AdvanceOutcome(acked=int(is_stored), failed=int(not is_stored)))])
+
+
+@pytest.fixture
+async def watchers(client, monkeypatch, caplog):
+    caplog.set_level(logging.INFO, "coord_airflow")
+    monkeypatch.setattr("coord_airflow.triggers.watch.deployment_name", DEPLOYMENT.get)
+    monkeypatch.setattr("coord_airflow.triggers.watch._RETRY_DELAY_S", 0.01)
+    watchers = Watchers()
+    yield watchers
+    for task in watchers.tasks:
+        task.cancel()
+    await asyncio.wait(watchers.tasks)
+    for producer in watchers.producers.values():
+        await producer.aclose()
+
+
+async def publish(client):
+    await asyncio.to_thread(client.topic("/orders").publish, b"an order")
+
+
+async def logged(caplog, text):
+    await asyncio.to_thread(until, lambda: text in caplog.text, f"the log has {text!r}")
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.more) for seed in (1, 2))])
+async def test_each_message_is_stored_once_by_the_deployment_that_led_when_it_was_taken(client, campaign, watchers, seed):
+    """The leader changes while the watcher waits for a message, and while Airflow stores or refuses an event."""
+    chance = random.Random(seed)
+    names = ["eu", "us"]
+    candidacies = [await asyncio.to_thread(campaign, name) for name in names]
+
+    def maybe_transfer():
+        if chance.random() < 0.4:
+            candidacies.pop(0).resign()
+            names.reverse()
+            candidacies.append(campaign(names[-1]))
+
+    for offset in range(8):
+        await asyncio.to_thread(maybe_transfer)
+        await publish(client)
+        is_stored = False
+        while not is_stored:
+            event = await watchers.events.get()
+            assert event == (names[0], offset, offset + 1)
+            await asyncio.to_thread(maybe_transfer)
+            is_stored = chance.random() < 0.7
+            await watchers.resolve(event, is_stored)
+        assert await asyncio.to_thread(client.topic("/orders").committed, "etl") == offset + 1
+
+
+async def test_message_waits_while_no_deployment_leads(client, campaign, watchers, caplog):
+    candidacy = await asyncio.to_thread(campaign, "eu")
+    await logged(caplog, "takes messages: eu leads")
+    caplog.clear()
+    await asyncio.to_thread(candidacy.resign)
+    await publish(client)
+    await logged(caplog, "waits: no deployment leads")
+    await asyncio.to_thread(until, lambda: client.topic("/orders").committed("etl") == 0, "eu has joined the group")
+    await asyncio.to_thread(until, lambda: client.topic("/orders").info().groups[0].owner is None, "eu has left the group")
+    await asyncio.to_thread(campaign, "us")
+    assert await watchers.events.get() == ("us", 0, 1)
+
+
+@pytest.mark.more
+async def test_watcher_stops_before_the_lease_of_a_killed_agent_ends(client, campaign, watchers, caplog):
+    """Its runs would wait in their sensors, and fail after the takeover."""
+    agent = await CoordHook().aopen(ttl=10, label="eu")
+    await agent.election("/leader").enter()
+    session = (await agent.election("/leader").leader()).session
+    await asyncio.to_thread(campaign, "us")
+    await logged(caplog, "takes messages: eu leads")
+    await agent.abandon()
+    await asyncio.to_thread(until, lambda: (client.session_lease_left_ms(session) or 0) < 5000, "half of the lease is over")
+    await publish(client)
+    assert await watchers.events.get() == ("us", 0, 1)
+
+
+async def test_watcher_of_a_deployment_without_a_name_logs_what_to_set(client, monkeypatch, caplog):
+    monkeypatch.setenv("AIRFLOW__COORD__DEPLOYMENT", "")
+    await publish(client)
+    producer = TopicEventTrigger.create_shared_stream_producer(ORDERS | {"election": "/leader"})
+    event = asyncio.ensure_future(anext(producer.open_stream()))
+    await logged(caplog, "set [coord] deployment")
+    assert event.cancel()
+    await producer.aclose()
+
+
+def test_election_is_serialized_only_if_it_is_given():
+    released = ORDERS | {"coord_conn_id": "coord_default"}
+    assert TopicEventTrigger(**ORDERS).serialize()[1] == released
+    assert MessageQueueTrigger(scheme="coord", **ORDERS, election="/leader").serialize()[1] == released | {"election": "/leader"}
+
+
+@pytest.mark.parametrize("election", ["", "leader", "/leader/", True])
+def test_invalid_election_is_refused_when_the_dag_is_parsed(election):
+    with pytest.raises(InvalidRequest, match="election is"):
+        TopicEventTrigger(**ORDERS, election=election)
+
+
+@pytest.mark.parametrize("place", ["list", "condition", "outlet"])
+@pytest.mark.parametrize(
+    ("trigger", "warnings"),
+    [
+        (TopicEventTrigger(**ORDERS), 1),
+        (TopicEventTrigger(**ORDERS, election="/leader"), 0),
+        (MessageQueueTrigger(scheme="coord", **ORDERS), 1),
+        (MessageQueueTrigger(scheme="coord", **ORDERS, election="/leader"), 0),
+        (MessageQueueTrigger(scheme="kafka"), 0),
+    ],
+)
+def test_policy_warns_of_a_topic_watcher_without_an_election(place, trigger, warnings, caplog):
+    orders = Asset("orders", watchers=[AssetWatcher(name="new_orders", trigger=trigger)])
+    schedule = {"list": [orders], "condition": AssetAlias("a") | (Asset.ref(name="b") & orders), "outlet": "@daily"}[place]
+    with DAG("watched", schedule=schedule) as dag:
+        EmptyOperator(task_id="load", outlets=[orders] if place == "outlet" else None)
+        EmptyOperator.partial(task_id="mapped", inlets=Asset("c"), outlets=Asset("d")).expand_kwargs([{}])
+    leader_only("/leader")(dag)
+    assert sum("new_orders" in each and 'pass election="/leader"' in each for each in caplog.messages) == warnings
