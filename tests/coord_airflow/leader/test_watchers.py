@@ -48,7 +48,7 @@ class Watchers:
 @pytest.fixture
 async def watchers(client, monkeypatch, caplog):
     caplog.set_level(logging.INFO, "coord_airflow")
-    monkeypatch.setattr("coord_airflow.triggers.watch.deployment_name", DEPLOYMENT.get)
+    monkeypatch.setattr("coord_airflow.triggers.leader.deployment_name", DEPLOYMENT.get)
     monkeypatch.setattr("coord_airflow.triggers.watch._RETRY_DELAY_S", 0.01)
     watchers = Watchers()
     yield watchers

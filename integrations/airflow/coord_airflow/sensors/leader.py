@@ -190,8 +190,7 @@ class LeaderSensor(HoldLimit, Interruptible):
     def _classify_run(self, context: "Context", *, claims_interval: bool) -> None:
         """Find out who has asked for the run, and whether other deployments have it.  `claims_interval`: `claim` was True."""
         run: Any = context["dag_run"]
-        is_due_by_timetable = run.run_type == "scheduled" and not run.clear_number
-        if is_due_by_timetable and self.claim is not None:
+        if self.claim is not None and run.run_type == "scheduled" and not run.clear_number:
             self._due = due_time(context["dag"], run)
             waits_in_standby = self.scope == "deployment" and self.on_not_leader != "skip"
             if claims_interval and waits_in_standby and not context["dag"].catchup:

@@ -26,7 +26,7 @@ from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, TaskSession, is_foreign
-from coord_core import AsyncClient, AsyncWatch, CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
+from coord_core import AsyncClient, CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.client.for_plugins import core_of
 from coord_core.text import escape_log
 
@@ -48,15 +48,6 @@ class ChangeLogger:
         if what != self._last:
             self._last = what
             logger.info("%s", what)
-
-
-async def wait_for_leader_change(leaders: "AsyncWatch[Any]", timeout_s: float) -> None:
-    """Return when the leader changes, or after `timeout_s`."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            await anext(leaders)
-    except (TimeoutError, RetryableError, OutcomeUnknown, LostError):
-        pass
 
 
 class SessionTrigger(BaseTrigger):

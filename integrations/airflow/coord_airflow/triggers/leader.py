@@ -1,4 +1,7 @@
-"""The triggers of `LeaderSensor`: `LeaderTrigger` waits for a deployment to lead, `CandidateTrigger` for a DAG run or a task."""
+"""The triggers of `LeaderSensor`: `LeaderTrigger` waits for a deployment to lead, `CandidateTrigger` for a DAG run or a task.
+
+`WatcherLeadership` waits in the same way for an asset watcher.
+"""
 
 import asyncio
 import time
@@ -8,9 +11,10 @@ from typing import Any
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.leader_check import LeaderCheck, MustNotRun
-from coord_airflow.triggers.base import ChangeLogger, SessionTrigger, wait_for_leader_change
-from coord_core import AsyncClient, OutcomeUnknown, RetryableError
+from coord_airflow.leader_check import LeaderCheck, MustNotRun, _read_session_ttl_s
+from coord_airflow.session import deployment_name
+from coord_airflow.triggers.base import ChangeLogger, SessionTrigger
+from coord_core import AsyncClient, AsyncWatch, LostError, OutcomeUnknown, RetryableError
 
 #: Seconds between two checks of leases and claims.  The cluster reports a new leader at once.
 _POLL_INTERVAL_S = 5.0
@@ -42,7 +46,7 @@ class LeaderTrigger(BaseTrigger):
         async with await CoordHook(self.coord_conn_id).aopen(label=f"{check.member}: waits for {check.election}") as client:
             leaders = client.election(check.election).observe()
             while time.time() < self.deadline and not await self._has_leadership_result(check, client, change_logger):
-                await wait_for_leader_change(leaders, min(_POLL_INTERVAL_S, self.deadline - time.time()))
+                await _wait_for_leader_change(leaders, min(_POLL_INTERVAL_S, self.deadline - time.time()))
         yield TriggerEvent({"deadline": self.deadline})
 
     async def _has_leadership_result(self, check: LeaderCheck, client: AsyncClient, change_logger: ChangeLogger) -> bool:
@@ -55,6 +59,58 @@ class LeaderTrigger(BaseTrigger):
             change_logger.report(f"{answer.why}; waiting")
             return False
         return answer is not None
+
+
+class WatcherLeadership:
+    """Tells the asset watcher of a topic whether its deployment leads, and logs each change."""
+
+    def __init__(self, election: str, topic: str) -> None:
+        self._election = election
+        self._topic = topic
+        self._change_logger = ChangeLogger()
+
+    async def wait(self, client: AsyncClient) -> None:
+        """Return when the deployment leads.  Raises as `check` does."""
+        async with client.election(self._election).observe() as leaders:
+            while not await self.check(client):
+                await _wait_for_leader_change(leaders, _POLL_INTERVAL_S)
+
+    async def check(self, client: AsyncClient) -> bool:
+        """Return whether the deployment leads.  Raises `Unavailable`, and `InvalidConfig` if the deployment has no name."""
+        member = deployment_name()
+        why = await _why_not_leader(client, self._election, member)
+        if why is not None:
+            self._change_logger.report(f"the asset watcher of topic {self._topic} waits: {why}")
+            return False
+        self._change_logger.report(f"the asset watcher of topic {self._topic} takes messages: {member} leads {self._election}")
+        return True
+
+
+async def _why_not_leader(client: AsyncClient, path: str, member: str) -> str | None:
+    """Return why a new run of this deployment may not pass its `LeaderSensor`, or None if the deployment leads."""
+    election = client.election(path)
+    leader = await election.leader()
+    if leader is None:
+        return f"no deployment leads {path}"
+    if leader.owner.label != member:
+        return f"{leader.owner.label} leads {path}, not {member}"
+    # A healthy agent renews its lease after each third of the TTL.  With the default TTL, half is the sensor's `min_remaining`.
+    ttl_s = await _read_session_ttl_s(client, leader.session) or 0
+    left_ms = await client.session_lease_left_ms(leader.session) or 0
+    if left_ms / 1000 < ttl_s / 2:
+        return f"{member} leads {path}, but its agent has not renewed its lease, and may be dead"
+    if not await election.is_leader(leader.epoch):
+        return f"{member} stops leading {path}"
+    return None
+
+
+async def _wait_for_leader_change(leaders: "AsyncWatch[Any]", timeout_s: float) -> None:
+    """Return when the leader changes, or after `timeout_s`."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            await anext(leaders)
+    except (TimeoutError, RetryableError, OutcomeUnknown, LostError):
+        pass
 
 
 class CandidateTrigger(SessionTrigger):

@@ -19,10 +19,7 @@ from airflow.triggers.base import BaseEventTrigger, TriggerEvent
 
 from coord_airflow.compat import AdvanceItem, AirflowNotFoundException, SharedStreamProducer
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.leader_check import _read_session_ttl_s
-from coord_airflow.session import deployment_name
 from coord_airflow.templates import require_path
-from coord_airflow.triggers.base import ChangeLogger, wait_for_leader_change
 from coord_core.errors import CoordError, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.text import escape_log
 
@@ -39,8 +36,6 @@ _RETRY_DELAY_S = 1.0
 #: Seconds between two tries after an error that a user has to fix.  Airflow would restart a failed trigger at once, again and
 #: again.
 _PERMANENT_ERROR_DELAY_S = 60.0
-#: Seconds between two checks of the leader's lease while the watcher waits.  The cluster reports a new leader at once.
-_POLL_INTERVAL_S = 5.0
 #: Temporary errors.  The next event repeats the messages that were not committed.
 _TEMPORARY_ERRORS = (RetryableError, OutcomeUnknown, LostError, NotHolder, NotFound)
 
@@ -109,10 +104,11 @@ class Ranges(SharedStreamProducer):
     def __init__(
         self, *, topic: str, group: str, election: str | None = None, coord_conn_id: str = CoordHook.default_conn_name
     ) -> None:
+        from coord_airflow.triggers.leader import WatcherLeadership  # It loads the client, which a DAG file must not.
+
         self.topic = topic
         self.group = group
-        self.election = election
-        self._change_logger = ChangeLogger()
+        self._leadership = None if election is None else WatcherLeadership(election, topic)
         self._hook = CoordHook(coord_conn_id)
         self._client: AsyncClient | None = None
         self._topic: AsyncDistributedTopic | None = None
@@ -124,13 +120,14 @@ class Ranges(SharedStreamProducer):
         while True:
             try:
                 client = await self._get_client()
-                await self._wait_until_leader(client)
+                if self._leadership is not None:
+                    await self._leadership.wait(client)
                 topic = self._topic = client.topic(self.topic)
                 # While this subscription is open, no other process commits for the group.
                 async with topic.subscribe("earliest", group=self.group, commit=False) as messages:
                     start = (await anext(messages)).offset
                     end = min(start + RANGE_MAX, await _read_end_offset(topic))
-                    if not await self._may_take_messages(client):
+                    if self._leadership is not None and not await self._leadership.check(client):
                         continue  # Leave the group without a commit, so that the leader gets these messages.
                     self._processed.clear()
                     yield {"topic": self.topic, "start": start, "end": end}, end
@@ -146,24 +143,6 @@ class Ranges(SharedStreamProducer):
         if self._client is None:
             self._client = await self._hook.aopen(label=f"asset watcher of {self.group}")
         return self._client
-
-    async def _wait_until_leader(self, client: "AsyncClient") -> None:
-        if self.election is None:
-            return
-        async with client.election(self.election).observe() as leaders:
-            while not await self._may_take_messages(client):
-                await wait_for_leader_change(leaders, _POLL_INTERVAL_S)
-
-    async def _may_take_messages(self, client: "AsyncClient") -> bool:
-        if self.election is None:
-            return True
-        member = deployment_name()
-        why = await _why_not_leader(client, self.election, member)
-        if why is not None:
-            self._change_logger.report(f"the asset watcher of topic {self.topic} waits: {why}")
-            return False
-        self._change_logger.report(f"the asset watcher of topic {self.topic} takes messages: {member} leads {self.election}")
-        return True
 
     async def advance(self, batch: Sequence[AdvanceItem]) -> None:
         """Commit the ranges whose events Airflow has stored.  The next event repeats the others."""
@@ -190,24 +169,6 @@ class Ranges(SharedStreamProducer):
     async def aclose(self) -> None:
         if self._client is not None:
             await self._client.close()
-
-
-async def _why_not_leader(client: "AsyncClient", path: str, member: str) -> str | None:
-    """Return why a new run of this deployment may not pass its `LeaderSensor`, or None if the deployment leads."""
-    election = client.election(path)
-    leader = await election.leader()
-    if leader is None:
-        return f"no deployment leads {path}"
-    if leader.owner.label != member:
-        return f"{leader.owner.label} leads {path}, not {member}"
-    # A healthy agent renews its lease after each third of the TTL.  With the default TTL, half is the sensor's `min_remaining`.
-    ttl_s = await _read_session_ttl_s(client, leader.session) or 0
-    left_ms = await client.session_lease_left_ms(leader.session) or 0
-    if left_ms / 1000 < ttl_s / 2:
-        return f"{member} leads {path}, but its agent has not renewed its lease, and may be dead"
-    if not await election.is_leader(leader.epoch):
-        return f"{member} stops leading {path}"
-    return None
 
 
 async def _read_end_offset(topic: "AsyncDistributedTopic") -> int:
