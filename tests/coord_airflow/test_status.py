@@ -16,6 +16,7 @@ import pytest
 from airflow.api_fastapi.app import create_app, get_auth_manager
 from airflow.api_fastapi.auth.managers.simple.user import SimpleAuthManagerUser
 from airflow.sdk import DAG, TaskGroup
+from coord_airflow.compat import AIRFLOW
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.plugins.page import show
 from coord_airflow.sensors.lock import LockSensor
@@ -184,9 +185,7 @@ def test_connection_that_is_created_in_the_form_can_be_tested_there(node: str, c
     assert shown == {"host": "Nodes", "port": None, "url_schema": "Namespace", "password": "Token"}
 
     filled = dict.fromkeys(form["extra_fields"]) | {"ttl": "20s"}
-    body = {"connection_id": "by_form", "conn_type": "coord", "host": node, "port": 7400, "extra": json.dumps(filled)}
-    assert browser.post("/api/v2/connections", headers=admin, json=body).status_code == 201
-    tested = browser.post("/api/v2/connections/test", headers=admin, json=body).json()
+    tested = press_test(browser, "by_form", host=node, port=7400, extra=json.dumps(filled)).json()
     assert tested == {"status": True, "message": "connected to a cluster of 1: n1"}
 
 
@@ -196,6 +195,8 @@ def press_test(browser: TestClient, name: str, **fields: Any) -> Any:
     stored = browser.post("/api/v2/connections", headers=admin, json={"connection_id": name, "conn_type": "coord"} | fields).json()
     body = {key: stored[key] or "" for key in ("connection_id", "conn_type", "host", "login", "password", "schema")}
     body |= {"extra": stored["extra"] or "{}", "port": stored["port"] or 0}
+    if AIRFLOW >= (3, 4):
+        body = {"connection_id": name}
     return browser.post("/api/v2/connections/test", headers=admin, json=body)
 
 
