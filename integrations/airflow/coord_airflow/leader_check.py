@@ -177,11 +177,15 @@ class LeaderCheck:
         if not later or await was_freed(client, self._claim_name):
             return None
         why = (
-            f"no run has claimed this interval, and {later[0].deployment} has run a later one ({later[0].name}), as after a pause."
+            f"no run has claimed this interval, and {later[0].deployment} has run a later one ({later[0].name})."
             "  This run does no work, because it could write over newer results"
         )
         advice = f"To run it anyway, clear it when {self.member} leads, or backfill it in the deployment that leads"
-        return MustNotRun(f"{why}.  {advice}", is_claimed=True, fails=True)
+        causes = (
+            "This happens after a pause, or if a DAG with max_active_runs=1 takes longer than its interval.  Give such a slow DAG"
+            ' a longer interval, or give its sensor on_not_leader="skip", which reports skipped intervals as successes'
+        )
+        return MustNotRun(f"{why}.  {advice}.  {causes}", is_claimed=True, fails=True)
 
     async def _follow_claim(self, client: "AsyncClient", value: bytes, report: Callable[[str], None]) -> MustNotRun | None:
         """Decide for a run whose claim belongs to another run."""

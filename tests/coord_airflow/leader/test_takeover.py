@@ -57,6 +57,8 @@ def test_left_out_interval_fails_after_a_later_one_until_it_is_cleared(eu: Any, 
     assert left_out.check() == "fails"
     assert f"eu has run a later one (d/scheduled__{NEW.isoformat()})" in left_out.why
     assert "To run it anyway" in left_out.why
+    assert "max_active_runs=1 takes longer than its interval" in left_out.why
+    assert 'on_not_leader="skip"' in left_out.why
     assert Scheduled("us", due, schedule, cleared=1).check() == "passes"
 
 
