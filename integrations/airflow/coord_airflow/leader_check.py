@@ -144,7 +144,7 @@ class LeaderCheck:
             return None, False
         left_ms = await client.session_lease_left_ms(leader.session) or 0
         if left_ms < self.min_remaining * 1000:
-            ttl_s = await _read_session_ttl_s(client, leader.session)
+            ttl_s = await read_session_ttl_s(client, leader.session)
             if ttl_s is not None and self.min_remaining >= ttl_s * 2 / 3:
                 report(
                     f"{leader.owner.label} leads {self.election}, but this sensor may wait forever: its min_remaining ("
@@ -286,7 +286,7 @@ def _with_outcome(claimant: str, outcome: str) -> bytes:
     return json.dumps([*json.loads(claimant), outcome]).encode()
 
 
-async def _read_session_ttl_s(client: "AsyncClient", session: int) -> float | None:
+async def read_session_ttl_s(client: "AsyncClient", session: int) -> float | None:
     """Return the TTL of a session, or None if it has ended or this client may not see it."""
     listing = await client.list_sessions(limit=1, after=session - 1)
     return next((row.ttl_ms / 1000 for row in listing.rows if row.session == session), None)

@@ -1,6 +1,6 @@
 """Turns an Airflow connection into the URL of a cluster.  The connection's fields:
 
-    host       the nodes, "h1:7400,h2:7400,h3:7400"; or a whole URL, "coords://h1:7400/app?ca=/etc/coord/ca.pem", and no other field
+    host       the nodes, "h1:7400,h2:7400,h3:7400"; or a URL without its token, which replaces port, schema and extra
     port       port of the nodes that are listed without one
     schema     the namespace
     password   the access token

@@ -62,7 +62,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         our_turn = LeaderSensor(task_id="our_turn", election="/airflow/leader", claim=True, deferrable=True)
         our_turn >> load()
 
-    Each deployment needs an agent beside its scheduler: `coord airflow-agent --election /airflow/leader`.  The result is
+    Each deployment needs an agent beside its scheduler: see `coord airflow-agent --help`.  The result is
     `{"election", "member", "epoch", "session", "coord_conn_id"}`; pass it to a `Fence`.  No task after the sensor works unless
     the sensor has passed, whatever its trigger rule is.
 

@@ -11,7 +11,7 @@ from typing import Any
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.leader_check import LeaderCheck, MustNotRun, _read_session_ttl_s
+from coord_airflow.leader_check import LeaderCheck, MustNotRun, read_session_ttl_s
 from coord_airflow.session import deployment_name
 from coord_airflow.triggers.base import ChangeLogger, SessionTrigger
 from coord_core import AsyncClient, AsyncWatch, LostError, OutcomeUnknown, RetryableError
@@ -95,7 +95,7 @@ async def _why_not_leader(client: AsyncClient, path: str, member: str) -> str | 
     if leader.owner.label != member:
         return f"{leader.owner.label} leads {path}, not {member}"
     # A healthy agent renews its lease after each third of the TTL.  With the default TTL, half is the sensor's `min_remaining`.
-    ttl_s = await _read_session_ttl_s(client, leader.session) or 0
+    ttl_s = await read_session_ttl_s(client, leader.session) or 0
     left_ms = await client.session_lease_left_ms(leader.session) or 0
     if left_ms / 1000 < ttl_s / 2:
         return f"{member} leads {path}, but its agent has not renewed its lease, and may be dead"
