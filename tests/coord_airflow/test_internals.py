@@ -30,11 +30,12 @@ import coord_core
 from tests.coord_airflow.conftest import serialize
 from tests.support.tiers import more
 
-#: Operators of the standard provider that coord knows by their names.
+#: Public classes of providers that coord knows by their names.
 OPERATORS = {
     "BashOperator": "airflow.providers.standard.operators.bash",
     "HITLOperator": "airflow.providers.standard.operators.hitl",
     "_StubOperator": "airflow.providers.standard.decorators.stub",
+    "MessageQueueTrigger": "airflow.providers.common.messaging.triggers.msg_queue",
     "PythonSensor": "airflow.providers.standard.sensors.python",
     **dict.fromkeys((*decorators.SUBPROCESS_OPERATORS, "PythonOperator"), "airflow.providers.standard.operators.python"),
 }
@@ -56,7 +57,8 @@ def source_of(module: str) -> str:
 def test_each_internal_name_in_use_is_listed():
     used = arguments_of("is_a") | arguments_of("lookup") | arguments_of("ask_supervisor")
     assert len(used) > 15
-    assert used - {"CronPartitionTimetable"} <= {*internals.NAMES, *OPERATORS}
+    not_in_all_releases = {"CronPartitionTimetable", "get_enclosing_loop", "TopicEventTrigger"}
+    assert used - not_in_all_releases <= {*internals.NAMES, *OPERATORS}
 
 
 def test_no_other_module_compares_class_names_or_imports_internals():

@@ -169,3 +169,45 @@ def test_task_after_a_loop_fails_if_it_cannot_check_a_sensor_in_the_loop(client,
         fetch.loop(max_iterations=2) >> TopicPublishOperator(task_id="after", value="after")
     assert run(dag).states["after"] == "failed"
     assert payloads(client) == ["1", "2"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("is_mapped", [False, True])
+def test_section_does_not_continue_under_the_lock_of_another_section_of_the_previous_iteration(client, run, is_mapped):
+    """That section's late `unlock` would release the lock in the middle of this one."""
+    tokens, started = [], set()
+
+    def start_late(context):
+        if (2, "/a") not in started:
+            Slot(context).leave()
+
+    @task
+    def paths(*, loop=None):
+        return ["/a", "/b"] if loop.index == 1 else ["/c", "/a"]
+
+    def note_start(context):
+        started.add((context["loop"].index, context["task"].lock))
+
+    def note_token(_context, held):
+        if held["lock"] == "/a":
+            tokens.append(held["token"])
+
+    @task_group
+    def item(path):
+        lock = AcquireLockOperator(task_id="lock", lock=path, pre_execute=note_start, post_execute=note_token)
+        unlock = ReleaseLockOperator(task_id="unlock", held=lock.output, pre_execute=start_late)
+        lock >> work(path) >> unlock.as_teardown(setups=lock)
+
+    with DAG(f"moving_paths_{is_mapped}", schedule=None) as dag:
+
+        @task_group
+        def fetch():
+            if is_mapped:
+                item.expand(path=paths())
+            else:
+                item("{{ '/a' if loop.index == 1 else '/c' }}") >> item("{{ '/b' if loop.index == 1 else '/a' }}")
+
+        fetch.loop(max_iterations=2)
+    assert {str(each.state) for each in run(dag).all_instances} == {"success"}
+    first, second = tokens
+    assert first < second

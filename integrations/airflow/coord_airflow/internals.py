@@ -36,6 +36,7 @@ NAMES = {
     **dict.fromkeys(("DagContext", "TaskGroupContext"), f"{_DEFINITIONS}._internal.contextmanager"),
     **dict.fromkeys(("ContinuousTimetable", "OnceTimetable"), f"{_TIMETABLES}.simple"),
     **({"CronPartitionTimetable": f"{_TIMETABLES}.trigger"} if AIRFLOW >= (3, 2) else {}),
+    **({"get_enclosing_loop": f"{_DEFINITIONS}._internal.loop"} if AIRFLOW >= (3, 4) else {}),
     "DeltaMixin": f"{_TIMETABLES}._delta",
     "EventsTimetable": f"{_TIMETABLES}.events",
     "DagRunTriggerException": _EXCEPTIONS,

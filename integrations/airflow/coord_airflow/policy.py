@@ -73,12 +73,14 @@ def _warn_of_watchers(dag: Any, election: str) -> None:
 
 def _find_watchers(assets: Iterable[Any]) -> Iterator[Any]:
     """Yield the watchers of assets, also within lists and conditions such as `a | b`."""
+    from airflow.sdk import Asset, AssetAll, AssetAny
+
     for asset in assets:
         if isinstance(asset, list | tuple):
             yield from _find_watchers(asset)
-        elif is_a(type(asset), "AssetBooleanCondition"):
+        elif isinstance(asset, AssetAll | AssetAny):
             yield from _find_watchers(asset.objects)
-        elif is_a(type(asset), "Asset"):
+        elif isinstance(asset, Asset):
             yield from asset.watchers
 
 

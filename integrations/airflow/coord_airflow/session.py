@@ -92,18 +92,14 @@ def label_of(ti: Any) -> str:
     return label.encode()[:_LABEL_BYTES_MAX].decode(errors="ignore")
 
 
-def is_in_loop(ti: Any) -> bool:
-    """Return whether the running task is in a task loop.  Airflow has them from release 3.4 on."""
-    return getattr(ti, "loop", None) is not None
-
-
 def for_iteration(path: str, ti: Any) -> str:
     """Return a variant of a task's `hashed_path` that differs in each iteration of its loop.
 
     All iterations have the same task id and map index.  The first one keeps the path, which an earlier release may have stored.
     """
-    if is_in_loop(ti) and ti.loop.index > 1:
-        return hashed_path(path, ti.loop.index)
+    loop = getattr(ti, "loop", None)  # Airflow has task loops from release 3.4 on.
+    if loop is not None and loop.index > 1:
+        return hashed_path(path, loop.index)
     return path
 
 

@@ -113,7 +113,7 @@ def _instance_states(task: Any, states: States) -> dict[int, str | None]:
 def _check_sensors(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
     """Return the outputs of the sensors that have passed if the task may work.  Otherwise raise."""
     instances = _list_instances(sensors, context["ti"])
-    _stop_unless_ended_well(instances, context)
+    _check_sensor_states(instances, context)
     outputs = [_check_instance(instance, context) for instance in instances]
     return [output for output in outputs if output is not None]
 
@@ -133,7 +133,7 @@ def _list_instances(sensors: list[Any], ti: Any) -> list[_SensorInstance]:
     return instances
 
 
-def _stop_unless_ended_well(instances: list[_SensorInstance], context: Any) -> None:
+def _check_sensor_states(instances: list[_SensorInstance], context: Any) -> None:
     """Fail the task, skip it or let it wait, in this order of priority, if the state of a sensor requires that."""
     ti = context["ti"]
     for sensor, _, state in instances:

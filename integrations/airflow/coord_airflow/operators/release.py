@@ -10,10 +10,11 @@ from coord_airflow.holding import handle_of, name_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.lease import is_end_remembered, remember_end
 from coord_airflow.runs.run_lock import RunLocks, retry_during_outage
+from coord_airflow.runs.shape import is_looped
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States
 from coord_airflow.section_end import SectionEnd
-from coord_airflow.session import QUARANTINE_S, Seconds, is_in_loop, output
+from coord_airflow.session import QUARANTINE_S, Seconds, output
 from coord_airflow.templates import template
 from coord_core.aliases import released_names
 from coord_core.errors import LockLost
@@ -70,7 +71,8 @@ class ReleaseOperator(SectionEnd):
         slot = Slot(context)
         while True:
             states = self._section_states(context)
-            if _is_before_next_iteration(context, states):
+            if is_looped(self) and all(state is None for state in states.values()):
+                # These are the states of the next iteration, which has not reached the section.  A loop waits for no teardown.
                 return states
             unfinished = next((name for (name, _), state in states.items() if state not in ENDED), None)
             if unfinished is None or not retry_during_outage(self._is_resource_held, slot):
@@ -98,11 +100,3 @@ class ReleaseOperator(SectionEnd):
                 " another task may have run at the same time",
                 token=token,
             )
-
-
-def _is_before_next_iteration(context: Any, states: States) -> bool:
-    """Return whether a loop has left the section, and has not reached it again.
-
-    A loop does not wait for teardowns, and Airflow reports only the states of its latest iteration.
-    """
-    return is_in_loop(context.get("ti")) and all(state is None for state in states.values())

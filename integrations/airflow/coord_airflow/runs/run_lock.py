@@ -25,7 +25,7 @@ from coord_airflow.hold_limit import HoldLimit
 from coord_airflow.holding import hint_key, holders_of, name_of, session_of
 from coord_airflow.internals import lookup
 from coord_airflow.runs.lease import Lease, is_usable
-from coord_airflow.runs.shape import Section, is_in, mapped_group, sections, takes
+from coord_airflow.runs.shape import Section, is_in, is_looped, mapped_group, sections, takes
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States, blocked_by_past, context_of, count, states_beside, states_of
 from coord_airflow.session import TaskSession, deployment_name, for_iteration, hashed_path, label_of
@@ -139,6 +139,8 @@ class RunLock:
         task_id, index = _split_index(name)
         if name == self._name or (takes(self._taker) == "semaphore" and index != self._index):
             return name == self._name
+        if is_looped(self._taker):
+            return False  # Another section can have had this path in an earlier iteration, and will release it.
         # The lock is that of another section, unless a deploy has removed that taker or given it another path.
         taker = self._taker.dag.task_dict.get(task_id)
         other = self._run.get(taker, index) if taker and takes(taker) == takes(self._taker) else None

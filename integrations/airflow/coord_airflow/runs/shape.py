@@ -13,8 +13,9 @@ from typing import Any
 
 from airflow.sdk import XComArg
 
+from coord_airflow.compat import AIRFLOW
 from coord_airflow.hold_limit import HoldLimit
-from coord_airflow.internals import is_a
+from coord_airflow.internals import is_a, lookup
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +111,11 @@ def mapped_group(task: Any) -> str | None:
 def is_in(task: Any, group: str | None) -> bool:
     """Return whether a task is in this mapped task group, also within another one.  None stands for the whole DAG."""
     return group is None or any(each.group_id == group for each in task.iter_mapped_task_groups())
+
+
+def is_looped(task: Any) -> bool:
+    """Return whether a task is in a task loop."""
+    return AIRFLOW >= (3, 4) and lookup("get_enclosing_loop")(task) is not None
 
 
 def _build_section(begin: Any, ends: list[Any]) -> Section:
