@@ -615,6 +615,7 @@ def test_event_from_before_a_takeover_fails_its_run_and_can_be_repeated(sites: l
     [run] = [run for run in old.api.runs("stranded") if run.run_id != first.run_id]
     run.wait("failed")
     assert tasks.journal("stranded") == ["00 in old"]
+    assert "Create its asset events" in old.sensor_log(run)
 
     [event] = old.api.call("GET", f"/api/v2/dags/stranded/dagRuns/{run.run_id}/upstreamAssetEvents")["asset_events"]
     [asset] = new.api.call("GET", "/api/v2/assets?name_pattern=stranded")["assets"]

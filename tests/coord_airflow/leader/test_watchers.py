@@ -6,6 +6,7 @@ import asyncio
 import logging
 import random
 from contextvars import ContextVar
+from unittest.mock import AsyncMock
 
 import pytest
 from airflow.providers.standard.operators.empty import EmptyOperator
@@ -107,15 +108,18 @@ async def test_message_waits_while_no_deployment_leads(client, campaign, watcher
 
 
 @pytest.mark.more
-async def test_watcher_stops_before_the_lease_of_a_killed_agent_ends(client, campaign, watchers, caplog):
-    """Its runs would wait in their sensors, and fail after the takeover."""
-    agent = await CoordHook().aopen(ttl=10, label="eu")
+@pytest.mark.parametrize("can_read_ttl", [True, False])
+async def test_watcher_stops_before_the_lease_of_a_killed_agent_ends(client, campaign, watchers, caplog, monkeypatch, can_read_ttl):
+    """Its runs would wait in their sensors, and fail after the takeover.  A token with a namespace lists only its own sessions."""
+    if not can_read_ttl:
+        monkeypatch.setattr("coord_airflow.triggers.leader.read_session_ttl_s", AsyncMock(return_value=None))
+    agent = await CoordHook().aopen(ttl=12, label="eu")
     await agent.election("/leader").enter()
     session = (await agent.election("/leader").leader()).session
     await asyncio.to_thread(campaign, "us")
     await logged(caplog, "takes messages: eu leads")
     await agent.abandon()
-    await asyncio.to_thread(until, lambda: (client.session_lease_left_ms(session) or 0) < 5000, "half of the lease is over")
+    await asyncio.to_thread(until, lambda: (client.session_lease_left_ms(session) or 0) < 2000, "most of the lease is over")
     await publish(client)
     assert await watchers.events.get() == ("us", 0, 1)
 

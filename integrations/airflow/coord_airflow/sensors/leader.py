@@ -376,8 +376,11 @@ class LeaderSensor(HoldLimit, Interruptible):
         if answer.fails:
             return failure(escaped(answer.why))
         if self.scope == "deployment" and self._is_only_run and not answer.is_claimed:
+            advice = "Start it in the deployment that leads"
+            if self._unscheduled_run is not None and self._unscheduled_run.run_type == "asset_triggered":
+                advice = "Create its asset events, with the same extra, in the deployment that leads"
             return failure(
-                f"{escaped(answer.why)}, and no other deployment is known to do this run.  Start it in the deployment that leads,"
+                f"{escaped(answer.why)}, and no other deployment is known to do this run.  {advice},"
                 " or run `coord elections transfer` and clear it here"
             )
         return (LeadershipLost if self.on_not_leader == "fail" else AirflowSkipException)(escaped(answer.why))

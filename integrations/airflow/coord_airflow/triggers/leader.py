@@ -67,6 +67,8 @@ class WatcherLeadership:
     def __init__(self, election: str, topic: str) -> None:
         self._election = election
         self._topic = topic
+        self._agent_session: int | None = None
+        self._agent_ttl_s = 0.0
         self._change_logger = ChangeLogger()
 
     async def wait(self, client: AsyncClient) -> None:
@@ -78,30 +80,36 @@ class WatcherLeadership:
     async def check(self, client: AsyncClient) -> bool:
         """Return whether the deployment leads.  Raises `Unavailable`, and `InvalidConfig` if the deployment has no name."""
         member = deployment_name()
-        why = await _why_not_leader(client, self._election, member)
+        why = await self._why_not_leader(client, member)
         if why is not None:
             self._change_logger.report(f"the asset watcher of topic {self._topic} waits: {why}")
             return False
         self._change_logger.report(f"the asset watcher of topic {self._topic} takes messages: {member} leads {self._election}")
         return True
 
+    async def _why_not_leader(self, client: AsyncClient, member: str) -> str | None:
+        """Return why a new run of this deployment may not pass its `LeaderSensor`, or None if the deployment leads."""
+        election = client.election(self._election)
+        leader = await election.leader()
+        if leader is None:
+            return f"no deployment leads {self._election}"
+        if leader.owner.label != member:
+            return f"{leader.owner.label} leads {self._election}, not {member}"
+        if await self._has_missed_renewal(client, leader.session):
+            return f"{member} leads {self._election}, but its agent has not renewed its lease, and may be dead"
+        if not await election.is_leader(leader.epoch):
+            return f"{member} stops leading {self._election}"
+        return None
 
-async def _why_not_leader(client: AsyncClient, path: str, member: str) -> str | None:
-    """Return why a new run of this deployment may not pass its `LeaderSensor`, or None if the deployment leads."""
-    election = client.election(path)
-    leader = await election.leader()
-    if leader is None:
-        return f"no deployment leads {path}"
-    if leader.owner.label != member:
-        return f"{leader.owner.label} leads {path}, not {member}"
-    # A healthy agent renews its lease after each third of the TTL.  With the default TTL, half is the sensor's `min_remaining`.
-    ttl_s = await read_session_ttl_s(client, leader.session) or 0
-    left_ms = await client.session_lease_left_ms(leader.session) or 0
-    if left_ms / 1000 < ttl_s / 2:
-        return f"{member} leads {path}, but its agent has not renewed its lease, and may be dead"
-    if not await election.is_leader(leader.epoch):
-        return f"{member} stops leading {path}"
-    return None
+    async def _has_missed_renewal(self, client: AsyncClient, session: int) -> bool:
+        """Return whether less than half of the agent's TTL is left.  A healthy agent renews its lease after each third."""
+        if session != self._agent_session:
+            self._agent_ttl_s = await read_session_ttl_s(client, session) or 0.0
+            self._agent_session = session
+        left_s = (await client.session_lease_left_ms(session) or 0) / 1000
+        # An access token may be unable to read the TTL.  The longest lease so far is a lower bound for it.
+        self._agent_ttl_s = max(self._agent_ttl_s, left_s)
+        return left_s < self._agent_ttl_s / 2
 
 
 async def _wait_for_leader_change(leaders: "AsyncWatch[Any]", timeout_s: float) -> None:
