@@ -6,16 +6,17 @@ import asyncio
 import logging
 import random
 from contextvars import ContextVar
-from unittest.mock import AsyncMock
 
 import pytest
 from airflow.providers.standard.operators.empty import EmptyOperator
 from airflow.sdk import DAG, Asset, AssetAlias, AssetWatcher
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.policy import leader_only
+from coord_airflow.triggers.leader import WatcherLeadership
 
-from coord_core import InvalidRequest
+from coord_core import AsyncClient, InvalidRequest
 from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture
+from tests.support.access_cluster import Cluster
 from tests.support.waiting import until
 
 pytest.importorskip("airflow.triggers.shared_stream", reason="asset watchers need Airflow 3.3")
@@ -108,11 +109,8 @@ async def test_message_waits_while_no_deployment_leads(client, campaign, watcher
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("can_read_ttl", [True, False])
-async def test_watcher_stops_before_the_lease_of_a_killed_agent_ends(client, campaign, watchers, caplog, monkeypatch, can_read_ttl):
-    """Its runs would wait in their sensors, and fail after the takeover.  A token with a namespace lists only its own sessions."""
-    if not can_read_ttl:
-        monkeypatch.setattr("coord_airflow.triggers.leader.read_session_ttl_s", AsyncMock(return_value=None))
+async def test_watcher_stops_before_the_lease_of_a_killed_agent_ends(client, campaign, watchers, caplog):
+    """Its runs would wait in their sensors, and fail after the takeover."""
     agent = await CoordHook().aopen(ttl=12, label="eu")
     await agent.election("/leader").enter()
     session = (await agent.election("/leader").leader()).session
@@ -122,6 +120,24 @@ async def test_watcher_stops_before_the_lease_of_a_killed_agent_ends(client, cam
     await asyncio.to_thread(until, lambda: (client.session_lease_left_ms(session) or 0) < 2000, "most of the lease is over")
     await publish(client)
     assert await watchers.events.get() == ("us", 0, 1)
+
+
+@pytest.mark.more
+async def test_watcher_notices_a_killed_agent_that_has_another_access_token(tmp_path, request, caplog):
+    """A token with a namespace lists only its own sessions, so the watcher cannot read the agent's TTL."""
+    caplog.set_level(logging.INFO, "coord_airflow")
+    guarded = await asyncio.to_thread(Cluster, tmp_path)
+    request.addfinalizer(guarded.stop)
+    leadership = WatcherLeadership("/leader", "/orders")
+    agent = AsyncClient(guarded.url("use", "/shop") + "&ttl=30s", label="tests")
+    await agent.election("/leader").enter()
+    async with AsyncClient(guarded.url("shop", "/shop")) as watcher:
+        await leadership.wait(watcher)
+        assert len((await watcher.list_sessions()).rows) == 1
+        await agent.abandon()
+        while await leadership.check(watcher):  # noqa: ASYNC110 -- the cluster sends no event while a lease runs out
+            await asyncio.sleep(0.2)
+    assert "its agent has not renewed its lease" in caplog.text
 
 
 async def test_watcher_of_a_deployment_without_a_name_logs_what_to_set(client, monkeypatch, caplog):
