@@ -42,12 +42,13 @@ def airflow_database() -> Iterator[None]:
     """Create Airflow's tables in a file that is deleted after the tests."""
     from airflow.utils.db import initdb
 
-    from tests.coord_airflow.releases import keep_api_server
+    from tests.coord_airflow.releases import close_async_connections, keep_api_server
 
     (HOME / "dags").mkdir()
     initdb()
     keep_api_server()
     yield
+    close_async_connections()
     shutil.rmtree(HOME, ignore_errors=True)
 
 

@@ -1,5 +1,6 @@
 """Differences between the releases of Airflow with which these tests run."""
 
+import asyncio
 import functools
 
 import pytest
@@ -12,7 +13,16 @@ except ModuleNotFoundError:  # Airflow 3.1 and older
 
     DagBag, sync_bag_to_db = dagbag.DagBag, getattr(dagbag, "sync_bag_to_db", None)
 
-__all__ = ["DagBag", "has_form", "keep_api_server", "marks_of", "needs_loops", "needs_watchers", "sync_bag_to_db"]
+__all__ = [
+    "DagBag",
+    "close_async_connections",
+    "has_form",
+    "keep_api_server",
+    "marks_of",
+    "needs_loops",
+    "needs_watchers",
+    "sync_bag_to_db",
+]
 
 needs_loops = pytest.mark.skipif(AIRFLOW < (3, 4), reason="this Airflow has no task loops")
 needs_watchers = pytest.mark.skipif(AIRFLOW < WATCHERS, reason="this Airflow has no asset watchers that confirm their events")
@@ -22,6 +32,14 @@ has_form = pytest.mark.skipif(AIRFLOW < (3, 2), reason="this Airflow has no form
 def marks_of(dag_file: str) -> list[pytest.MarkDecorator]:
     """Return the marks of a test that runs this DAG file."""
     return [needs_watchers] if "triggers.watch" in dag_file else []
+
+
+def close_async_connections() -> None:
+    """Airflow 3.4 would close them at exit without an event loop, and print a traceback after the tests' summary."""
+    if AIRFLOW >= (3, 4):
+        from airflow.settings import dispose_async_engine
+
+        asyncio.run(dispose_async_engine())
 
 
 def keep_api_server() -> None:
