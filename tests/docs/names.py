@@ -64,6 +64,7 @@ ELSEWHERE = {
     "idle_transaction_timeout",
     "lock.is_still_owner",  # a method of tooz
     *("ExternalTaskSensor", "allowed_states", "failed_states"),  # a sensor of Airflow
+    "created_dagruns",  # a field in Airflow's REST API
     "include_deferred",  # an attribute of Airflow's pools
     "lock.output",  # an attribute of Airflow's operators
     *("max_consecutive_failed_dag_runs", "on_skipped_callback"),  # arguments of Airflow
