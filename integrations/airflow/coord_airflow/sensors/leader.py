@@ -188,7 +188,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             self._literal_claim = CLAIMS + str(claim).strip("/")
 
     def _classify_run(self, context: "Context", *, claims_interval: bool) -> None:
-        """Find out who has asked for the run, and whether other deployments have it.  `claims_interval`: `claim` was True."""
+        """Record whether the run is scheduled, and whether other deployments have it.  `claims_interval`: `claim` was True."""
         run: Any = context["dag_run"]
         if self.claim is not None and run.run_type == "scheduled" and not run.clear_number:
             self._due = due_time(context["dag"], run)
