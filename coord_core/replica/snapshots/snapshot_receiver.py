@@ -3,18 +3,19 @@
 The follower acknowledges a chunk when it is durable and read.  So neither the disk nor the machine can lag by more than the
 leader's window.  After the last chunk, the follower verifies the checksum over all of them.  Then the machine shows which records
 its topics have.  The follower requests those that it lacks.  When all are durable, consensus may install the snapshot.
+
+On a slow link, one part delays the leader's heartbeats and offers for longer than the election timeout.  So the follower talks to
+the sender of the offer even while Raft knows no leader, and ignores repeated offers while parts keep arriving (ADR 121).
 """
 
 from collections import deque
 
 from coord_core.machine import Machine
-from coord_core.raft.constants import NO_NODE
-from coord_core.raft.node import RaftNode
-from coord_core.replica.snapshot_transfer import PeerMessage, RecordsAsk, RecordsPart, SnapshotAck, SnapshotChunk
+from coord_core.replica.snapshot_transfer import PeerMessage, RecordsAsk, RecordsPart, SnapshotAck, SnapshotChunk, SnapshotOffer
 from coord_core.replica.snapshots.snapshot_capture import take_chunks
 from coord_core.replica.snapshots.snapshot_loader import SnapshotLoader
 from coord_core.storage.api import Batch
-from coord_core.storage.snapshots import Chunk, SnapshotInfo, SnapshotSum, Staging, chunk_crc
+from coord_core.storage.snapshots import Chunk, SnapshotSum, Staging, chunk_crc
 from coord_core.types import TopicNumber
 
 
@@ -23,10 +24,9 @@ class SnapshotReceiver:
 
     def __init__(
         self,
-        info: SnapshotInfo,
+        offer: SnapshotOffer,
         staging: Staging,
         machine: Machine,
-        raft: RaftNode,
         record_ends: dict[TopicNumber, int],
         messages: list[PeerMessage],
     ) -> None:
@@ -34,15 +34,16 @@ class SnapshotReceiver:
 
         `messages` collects messages to the leader.
         """
-        self.info = info
+        self.info = offer.info
         self.staging = staging
         self.loader = SnapshotLoader(machine)
-        #: Ticks since the leader's last message about this snapshot.
+        #: Ticks since the leader's last part, or its last offer that was answered.
         self.idle_ticks = 0
-        self._raft = raft
+        # The last offer that was answered.  Only its sender's parts are accepted, and all answers go there.
+        self._offer = offer
         self._record_ends = record_ends
         self._messages = messages
-        self._sum = SnapshotSum(info.metadata, info.members)
+        self._sum = SnapshotSum(self.info.metadata, self.info.members)
         # Chunks that wait for a write; the number of chunks passed to writes; and the number on the disk.
         self._chunks: deque[Chunk] = deque()
         self._taken = 0
@@ -66,18 +67,27 @@ class SnapshotReceiver:
 
     # --- from the leader ---------------------------------------------------------------------------------------------------------
 
-    def offered(self) -> None:
-        """The leader offers the snapshot.  It repeats the offer if this node does not respond."""
+    def is_redundant(self, offer: SnapshotOffer, retry_ticks: int) -> bool:
+        """Whether the leader repeats its offer although the transfer is running.  An answer would make it send parts twice."""
+        if offer != self._offer or self.is_complete:
+            return False
+        return self.idle_ticks < retry_ticks
+
+    def offered(self, offer: SnapshotOffer) -> None:
+        """A leader offers this snapshot.  It repeats the offer if this node does not respond."""
+        self._offer = offer
         self.idle_ticks = 0
         self._resumed_at = -1
         self._request_resume()
 
     def receive_chunk(self, message: SnapshotChunk) -> None:
         """Accept the next chunk.  If another one arrives, or a damaged one, ask the leader to resume."""
-        seq = self._sum.chunks
-        if message.sha256 != self.info.sha256 or message.seq < seq:
+        if not self._belongs_to_offer(message):
             return
         self.idle_ticks = 0
+        seq = self._sum.chunks
+        if message.seq < seq:
+            return
         if message.seq != seq or seq >= self.info.chunks or chunk_crc(seq, message.data) != message.crc:
             self._request_resume()
             return
@@ -87,10 +97,15 @@ class SnapshotReceiver:
 
     def receive_records(self, message: RecordsPart) -> None:
         """Accept the records that were asked for last."""
+        if not self._belongs_to_offer(message):
+            return
+        self.idle_ticks = 0
         is_asked = self._part is None and self._missing and (message.topic, message.offset) == self._missing[0][:2]
-        if is_asked and message.sha256 == self.info.sha256:
+        if is_asked:
             self._part = message
-            self.idle_ticks = 0
+
+    def _belongs_to_offer(self, part: SnapshotChunk | RecordsPart) -> bool:
+        return (part.sender, part.term, part.sha256) == (self._offer.sender, self._offer.term, self.info.sha256)
 
     # --- to the disk -------------------------------------------------------------------------------------------------------------
 
@@ -132,27 +147,26 @@ class SnapshotReceiver:
             self._request_records()
         elif safe > self._acknowledged:
             self._acknowledged = safe
-            self._messages += acknowledgement(self._raft, self.info, safe)
+            self._messages.append(acknowledgement(self._offer, safe))
         return True
 
     def _request_resume(self) -> None:
         """Tell the leader where to continue: after the last chunk that arrived in order."""
         accepted = self._sum.chunks
         if self.is_complete:
-            self._messages += acknowledgement(self._raft, self.info, self.info.chunks)
+            self._messages.append(acknowledgement(self._offer, self.info.chunks))
         elif self._is_verified:
             self._request_records()
         elif self._resumed_at < accepted < self.info.chunks:
             self._resumed_at = accepted
-            self._messages += acknowledgement(self._raft, self.info, self._durable_and_loaded_chunk_count, accepted)
+            self._messages.append(acknowledgement(self._offer, self._durable_and_loaded_chunk_count, accepted))
 
     def _request_records(self) -> None:
         """Ask for the next missing records, unless some are being written."""
-        leader, own = self._raft.leader_id, self._raft.node_id
-        if self._part is None and leader not in (NO_NODE, own):
+        if self._part is None:
             topic, offset, end = self._missing[0]
-            term, sha256 = self._raft.term, self.info.sha256
-            ask = RecordsAsk(sender=own, to=leader, term=term, sha256=sha256, topic=topic, offset=offset, end=end)
+            offer, sha256 = self._offer, self.info.sha256
+            ask = RecordsAsk(sender=offer.to, to=offer.sender, term=offer.term, sha256=sha256, topic=topic, offset=offset, end=end)
             self._messages.append(ask)
 
     @property
@@ -167,9 +181,6 @@ class SnapshotReceiver:
                 self._missing.append((topic, first, end))
 
 
-def acknowledgement(raft: RaftNode, info: SnapshotInfo, safe: int, resume: int | None = None) -> list[SnapshotAck]:
-    """Return the message that tells the leader which chunks are here.  None without a leader: the next one offers its own."""
-    leader, own = raft.leader_id, raft.node_id
-    if leader in (NO_NODE, own):
-        return []
-    return [SnapshotAck(sender=own, to=leader, term=raft.term, sha256=info.sha256, safe=safe, resume=resume)]
+def acknowledgement(offer: SnapshotOffer, safe: int, resume: int | None = None) -> SnapshotAck:
+    """Return the message that tells the sender of the offer which chunks are here."""
+    return SnapshotAck(sender=offer.to, to=offer.sender, term=offer.term, sha256=offer.info.sha256, safe=safe, resume=resume)

@@ -94,6 +94,8 @@ class SnapshotSender:
             return
         if message.resume is None:
             transfer.safe = max(transfer.safe, message.safe)
+            # The follower may have chunks from an earlier transfer of the same snapshot.
+            transfer.next = max(transfer.next, transfer.safe)
         else:
             # After a restart, the follower may have fewer chunks than before.
             transfer.safe, transfer.next = message.safe, message.resume

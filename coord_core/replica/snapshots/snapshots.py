@@ -171,9 +171,9 @@ class Snapshots:
                 self._sender.acknowledged(message)
         elif isinstance(message, RecordsAsk):
             self._sender.records_requested(message.sender)
-        elif message.sender == self._raft.leader_id and self._installing is None and self._adopting is None:
-            if isinstance(message, SnapshotOffer):
-                self._on_offer(message.info)
+        elif self._installing is None and self._adopting is None:
+            if isinstance(message, SnapshotOffer) and message.sender == self._raft.leader_id:
+                self._on_offer(message)
             elif isinstance(message, SnapshotChunk) and self._receiver is not None:
                 self._receiver.receive_chunk(message)
             elif isinstance(message, RecordsPart) and self._receiver is not None:
@@ -493,10 +493,13 @@ class Snapshots:
 
     # --- a leader's snapshot -----------------------------------------------------------------------------------------------------
 
-    def _on_offer(self, info: SnapshotInfo) -> None:
+    def _on_offer(self, offer: SnapshotOffer) -> None:
+        info = offer.info
         if not self._needs_snapshot(info.metadata.index):
             # Acknowledge all chunks, to end the transfer.  The leader learns the follower's real progress from Raft.
-            self._messages += acknowledgement(self._raft, info, info.chunks)
+            self._messages.append(acknowledgement(offer, info.chunks))
+            return
+        if self._receiver is not None and self._receiver.is_redundant(offer, self._config.retry_ticks):
             return
         if not self._has_space_for(info):
             # The disk lacks space for the snapshot.  The leader will offer it again.
@@ -508,8 +511,8 @@ class Snapshots:
             self._abandon_own_snapshot("the leader's arrives")
             self._drop_received_snapshot()
             staging, machine = self._allocate_snapshot_id(), self._make_machine()
-            self._receiver = SnapshotReceiver(info, staging, machine, self._raft, self._record_ends, self._messages)
-        self._receiver.offered()
+            self._receiver = SnapshotReceiver(offer, staging, machine, self._record_ends, self._messages)
+        self._receiver.offered(offer)
 
     def _has_space_for(self, info: SnapshotInfo) -> bool:
         if self._receiver is not None and self._receiver.info.sha256 == info.sha256:
