@@ -132,12 +132,13 @@ class NewToken:
         if old is None:
             if self.role is None:
                 raise CommandFailed(Exit.USAGE, f"--role is missing, because {name} has no token yet; roles: {', '.join(_ROLES)}")
+        elif has_expired(old):
+            if self.expires is None:
+                day = show_time(old.expires_ms).split()[0]
+                raise CommandFailed(Exit.USAGE, f"the tokens of {name} expired on {day}; give a new date with --expires")
         elif len(old.hashes) == HASHES_MAX:
             advice = f"`{command} revoke {name} --old` removes old ones"
             raise CommandFailed(Exit.CONFLICT, f"{name} has {HASHES_MAX} tokens, which is the maximum; {advice}")
-        elif self.expires is None and has_expired(old):
-            advice = "give a new date with --expires"
-            raise CommandFailed(Exit.USAGE, f"the tokens of {name} expired on {show_time(old.expires_ms).split()[0]}; {advice}")
 
     def print(self, settings: Settings, entry: "AccessEntry", cluster: "ClientUrl | None") -> None:
         """Print the URL with this token.  Without `cluster`, print only the token, unless it is in a file."""
@@ -180,7 +181,31 @@ def url_of_programs(settings: Settings, url: "ClientUrl") -> "ClientUrl":
 
 
 def has_expired(entry: "AccessEntry") -> bool:
-    return entry.has_expired(round(time.time() * 1000))
+    return entry.has_expired(time.time_ns() // 1_000_000)  # rounded down, as on a node
+
+
+def has_valid_copy(entry: "AccessEntry", stored: "Mapping[str, AccessEntry]") -> bool:
+    """Whether the cluster stores one of the access tokens of a file's entry, and that copy has not expired.
+
+    Nodes look in the file first.  So a token that has expired there is valid again as soon as it leaves the file.
+    """
+    from coord_core.access.entries import without_hashes
+
+    copy = stored.get(entry.name)
+    if copy is None or has_expired(copy):
+        return False
+    return not set(copy.hashes).isdisjoint(without_hashes(entry).hashes)
+
+
+def note_dropped(settings: Settings, old: "AccessEntry", new: "AccessEntry") -> None:
+    """Say which expired access tokens a new one has replaced, if any."""
+    from coord_core.access.entries import fingerprint, show_time
+
+    dropped = [fingerprint(each) for each in old.hashes if each not in new.hashes]
+    if dropped and old.expires_ms:
+        tokens = "1 token" if len(dropped) == 1 else f"{len(dropped)} tokens"
+        hashes = ", ".join(f"{each}..." for each in dropped)
+        settings.note(f"coord: dropped {tokens} of {old.name} that expired on {show_time(old.expires_ms)} (SHA-256 {hashes})")
 
 
 def row_of(entry: "AccessEntry") -> dict[str, Any]:

@@ -9,7 +9,17 @@ import click
 
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import write_rows
-from coord_core.cli.new_token import COLUMNS, NewToken, has_expired, iso_time, new_token_options, row_of, url_of_programs
+from coord_core.cli.new_token import (
+    COLUMNS,
+    NewToken,
+    has_expired,
+    has_valid_copy,
+    iso_time,
+    new_token_options,
+    note_dropped,
+    row_of,
+    url_of_programs,
+)
 from coord_core.cli.settings import Settings, output_option, pass_settings
 
 if TYPE_CHECKING:
@@ -52,7 +62,8 @@ def add(settings: Settings, /, token_only: bool, **options: Any) -> None:
     """Make an access token for NAME, and print a URL with it.  It cannot be shown again.
 
     If NAME has a token already, both are valid, so that you can change the token while the program runs.  Role, namespaces and
-    expiry belong to the name: they stay as they are, unless you give others, which then also apply to its older tokens.
+    expiry belong to the name: they stay as they are, unless you give others, which then also apply to its older tokens.  If these
+    have expired, the command drops them, and needs --expires.
 
     Exit code 6: NAME has the maximum number of tokens or is in an access file, or the file of --out exists.
     """
@@ -64,7 +75,8 @@ def add(settings: Settings, /, token_only: bool, **options: Any) -> None:
     if nodes := cluster.files_with(new.name):
         advice = "choose another name, use `coord tokens add`, or import the file and remove it from the nodes"
         raise CommandFailed(Exit.CONFLICT, f"{new.name} is in the access file of {nodes}: {advice}")
-    new.check_against(cluster.stored.get(new.name), "coord access")
+    old = cluster.stored.get(new.name)
+    new.check_against(old, "coord access")
     expires_ms = round(new.expires.timestamp() * 1000) if isinstance(new.expires, datetime) else 0 if new.expires else None
     url = None if token_only else url_of_programs(settings, cluster.url)
     # The file comes first: a token that cannot be saved must not change the rights of its name.
@@ -77,6 +89,8 @@ def add(settings: Settings, /, token_only: bool, **options: Any) -> None:
         raise
     assert entry is not None, "it was just added"
     new.print(settings, entry, url)
+    if old is not None:
+        note_dropped(settings, old, entry)
     settings.note(f"coord: {describe(entry)}")
 
 
@@ -177,6 +191,10 @@ def import_(settings: Settings, file: Path | None) -> None:
     for each in new:
         settings.note(f"coord: {describe(each)}")
     settings.note(f"coord: {len(new)} imported, {len(valid) - len(new)} stored already, {len(entries) - len(valid)} expired")
+    for each in entries:
+        if has_expired(each) and has_valid_copy(each, cluster.stored):
+            advice = f"run `coord access revoke {each.name}`, or it is valid without the file"
+            settings.note(f"coord: warning: a token of {each.name} has expired in the file, but not in the cluster: {advice}")
     if any(cluster.files_with(each.name) for each in valid):
         settings.note("coord: next, leave only the line `# end` in each node's access file: a name is valid while either has it")
 

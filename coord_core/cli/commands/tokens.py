@@ -13,7 +13,16 @@ from coord_core.access import ROLES, Rights, Role
 from coord_core.cli.compat import ParamType
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import write_rows
-from coord_core.cli.new_token import COLUMNS, NewToken, new_token_options, row_of, url_of_programs
+from coord_core.cli.new_token import (
+    COLUMNS,
+    NewToken,
+    has_expired,
+    has_valid_copy,
+    new_token_options,
+    note_dropped,
+    row_of,
+    url_of_programs,
+)
 from coord_core.cli.settings import F, Settings, output_option, pass_settings
 from coord_core.errors import CoordError
 
@@ -22,6 +31,7 @@ if TYPE_CHECKING:
 
     from coord_core.client.url import ClientUrl
     from coord_core.config.access import NamedToken
+    from coord_core.protocol.access import AccessEntry
 
 #: The access file to use if neither an option nor a configuration file names one.
 DEFAULT_FILE: Final = Path("tokens.toml")
@@ -120,9 +130,11 @@ def add(settings: Settings, /, token_only: bool, file: Path | None, config_file:
     or from the settings of this machine's node.
 
     If NAME has a token already, both are valid, so that you can change the token while the program runs.  Role, namespaces and
-    expiry belong to the name: they stay as they are, unless you give others.
+    expiry belong to the name: they stay as they are, unless you give others.  If its tokens have expired, the command drops them,
+    and needs --expires.
 
-    Exit code 6: NAME has the maximum number of tokens, or the file of --out exists.
+    Exit code 6: NAME has the maximum number of tokens, the cluster stores a valid copy of an expired one (`coord access import`),
+    or the file of --out exists.
     """
     from coord_core.access.entries import describe
     from coord_core.cli.access_file import changing
@@ -130,9 +142,14 @@ def add(settings: Settings, /, token_only: bool, file: Path | None, config_file:
     new, path = NewToken.checked(settings, **options), _access_file(file, config_file)
     cluster, is_new_file = None if token_only else _cluster_with_secret(settings), not path.exists()
     with changing(path) as access:
-        entry = _with_new_token(access.get(new.name), new)
+        old = access.get(new.name)
+        entry = _with_new_token(old, new)
+        if old is not None:
+            _check_stays_expired(settings, old.as_entry())
         access.put(entry, new.files)
     new.print(settings, entry.as_entry(), cluster)
+    if old is not None:
+        note_dropped(settings, old.as_entry(), entry.as_entry())
     settings.note(f"coord: {path}: {describe(entry.as_entry())}; copy this file to all nodes")
     if is_new_file:
         settings.note("coord: this file is new, so do not copy it over one that the nodes have.  `coord access add` needs no file")
@@ -177,6 +194,7 @@ def revoke(settings: Settings, name: str, old: bool, file: Path | None, config_f
             raise CommandFailed(
                 Exit.NOT_FOUND, f"{path} has no token for {name}; `coord access revoke` is for those in the cluster"
             )
+        _check_stays_expired(settings, entry.as_entry())
         if not old:
             access.remove(name)
         elif entry.hashes[1:]:
@@ -209,7 +227,8 @@ def _with_new_token(old: "NamedToken | None", new: NewToken) -> "NamedToken":
     old = old or NamedToken(Rights(new.name, Role.MONITOR), ())
     rights = Rights(new.name, ROLES[new.role] if new.role else old.rights.role, new.namespaces or old.rights.namespaces)
     expires = new.expires or old.expires
-    return NamedToken(rights, (*old.hashes, new.hash), expires if isinstance(expires, datetime) else None)
+    kept = () if has_expired(old.as_entry()) else old.hashes
+    return NamedToken(rights, (*kept, new.hash), expires if isinstance(expires, datetime) else None)
 
 
 def _warn_of_missing_names(settings: Settings, path: Path, revoked: str = "") -> None:
@@ -223,13 +242,24 @@ def _warn_of_missing_names(settings: Settings, path: Path, revoked: str = "") ->
                 settings.note(f"coord: warning: this node uses {installed}.  If you replace it with {path}, you revoke {missing}")
 
 
-def _check_not_stored(settings: Settings, name: str, *, old: bool) -> None:
+def _stored_if_reachable(settings: Settings) -> "dict[str, AccessEntry]":
     from coord_core.cli.commands.access import stored_in_cluster
 
-    entry = None
     if settings.url or _installed_file():
         with suppress(CoordError, click.UsageError):  # this command needs no cluster
-            entry = stored_in_cluster(settings).get(name)
+            return stored_in_cluster(settings)
+    return {}
+
+
+def _check_stays_expired(settings: Settings, entry: "AccessEntry") -> None:
+    """Raise `CommandFailed` if an expired access token would be valid again once it has left the file."""
+    if has_expired(entry) and has_valid_copy(entry, _stored_if_reachable(settings)):
+        problem = f"an expired token of {entry.name} would be valid again, because the cluster stores it with another expiry"
+        raise CommandFailed(Exit.CONFLICT, f"{problem}: run `coord access revoke {entry.name}` first.  Nothing was changed")
+
+
+def _check_not_stored(settings: Settings, name: str, *, old: bool) -> None:
+    entry = _stored_if_reachable(settings).get(name)
     if entry is not None and len(entry.hashes) > old:
         advice = f"run `coord access revoke {name}{' --old' * old}`"
         raise CommandFailed(Exit.CONFLICT, f"{name} still has access, because the cluster stores it, too: {advice}")
