@@ -1,6 +1,7 @@
 """`coord topic`: publishes and reads messages, and shows consumer groups."""
 
 import sys
+from contextlib import suppress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +16,7 @@ from coord_core.cli.names import TOPIC, TOPIC_POSITION, TOPIC_POSITION_HELP, Res
 from coord_core.cli.output import write_json, write_plain
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.cli.subscribe import subscribe
-from coord_core.errors import NotHolder
+from coord_core.errors import NotHolder, PermissionDenied
 from coord_core.text import command_line
 
 if TYPE_CHECKING:
@@ -105,9 +106,24 @@ def create(settings: Settings, name: str, max_bytes: int, max_records: int | Non
 @click.argument("name", type=TOPIC)
 @pass_settings
 def delete(settings: Settings, name: str) -> None:
-    """Delete the topic NAME with its messages and consumer groups."""
+    """Delete the topic NAME with its messages and consumer groups.
+
+    If there is no such topic, the command says so on standard error, and its exit code is still 0.
+    """
     client = client_of(settings)
-    run(client, client.topic(name).delete())
+    handle = client.topic(name)
+
+    async def work() -> None:
+        # The result of a deletion does not say whether the topic existed.
+        is_missing = False
+        with suppress(PermissionDenied):  # let the deletion fail instead, because its error names the right role
+            is_missing = await handle.info() is None
+        await handle.delete()
+        if is_missing:
+            where = f" in the namespace {client.namespace}" if client.namespace else ""
+            settings.note(f"coord: there is no topic {name}{where}, so nothing was deleted; `coord topic ls` lists all topics")
+
+    run(client, work())
 
 
 @topic.command(epilog="Example:  coord topic ls /orders/ -o json")

@@ -110,6 +110,7 @@ def test_operator_can_drop_refused_tasks(shop):
     assert len(tasks) == 2
     assert refused(shop, "drop", "--all") == ["a: deleted", r"b\n: deleted"]
     assert len(refused(shop, "ls")) == 1
+    assert refused(shop, "drop", "--all") == ["nothing to do: there is no refused task"]
     assert invoke(shop.app, "refused", "drop")[0] == 2
 
 

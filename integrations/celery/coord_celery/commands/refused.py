@@ -78,7 +78,9 @@ def _apply_to_tasks(
     if bool(ids) == is_all:
         raise click.UsageError("give the ids that `refused ls` shows, or --all")
     tasks, missing, faults = _tasks(ctx.obj.app), set(ids), 0
+    is_empty = True
     for task in tasks:
+        is_empty = False
         if not is_all and task.id not in ids:
             continue
         missing.discard(task.id)
@@ -88,6 +90,8 @@ def _apply_to_tasks(
         except TaskRefused as error:
             faults += 1
             click.echo(escaped(f"{task.id}: {error}"), err=True)
+    if is_all and is_empty:
+        click.echo("nothing to do: there is no refused task", err=True)
     for each in sorted(missing):
         click.echo(escaped(f"{each}: there is no refused task with this id"), err=True)
     if missing or faults:
