@@ -79,9 +79,8 @@ def console(
         from coord_core.console.app import create_app
         from coord_core.console.serving import ListenConfig, serve
     except ImportError as error:
-        raise CommandFailed(
-            Exit.FAILED, f"the console needs more packages ({error.name} is missing): install coord-core[console]"
-        ) from error
+        advice = "run `pip install '.[console]'` in a checkout of coord, or see docs/install.md"
+        raise CommandFailed(Exit.FAILED, f"the console needs more packages ({error.name} is missing): {advice}") from error
     from coord_core.cli.logs import log_as_node
     from coord_core.cli.target import target_of
 

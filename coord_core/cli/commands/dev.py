@@ -195,7 +195,7 @@ def _print_cluster(settings: Settings, url: str, cluster: LocalCluster) -> None:
     rows = [(it.plan.name, str(it.pid), it.plan.listen, f"http://{cluster.pages[it.plan.name]}") for it in cluster.nodes]
     out.print(table(out, ("NODE", "PID", "ADDRESS", "IN A BROWSER"), rows))
     console_url = cluster.start_console()
-    install = "For the console, run `pip install 'coord-core\\[console]'`, and start `coord dev` again."
+    install = "For the console, run `pip install '.\\[console]'` in a checkout of coord, and start `coord dev` again."
     out.print(f"\nThe console is at {console_url}" if console_url else f"\n{install}")
     what = "logs" if cluster.engine else "data and logs"
     out.print(f"The cluster is ready.  Its {what} are in {cluster.directory}.  Ctrl-C stops it.\n\nTry, in another terminal:\n")

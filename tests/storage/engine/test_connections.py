@@ -238,7 +238,7 @@ def test_read_only_check_uses_its_default_timeout_if_connect_timeout_is_unlimite
 
 def test_missing_driver_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "psycopg", None)
-    with pytest.raises(InvalidConfig, match=r"driver for postgresql.psycopg is not installed.*pip install 'coord-core.postgresql"):
+    with pytest.raises(InvalidConfig, match=r"driver for postgresql.psycopg is not installed.*pip install '\.\[postgresql"):
         open_engine("postgresql://coord@127.0.0.1:1/postgres")
 
 
@@ -347,7 +347,7 @@ def test_missing_package_for_mysql_8_login_is_reported(monkeypatch: pytest.Monke
         raise RuntimeError("'cryptography' package is required for sha256_password or caching_sha2_password auth methods")
 
     monkeypatch.setattr("pymysql.connect", connect)
-    with pytest.raises(InvalidConfig, match=r"run pip install 'coord-core\[mysql\]'"):
+    with pytest.raises(InvalidConfig, match=r"run `pip install '\.\[mysql\]'` in a checkout of coord"):
         open_engine("mysql://coord@127.0.0.1/coord")
 
 

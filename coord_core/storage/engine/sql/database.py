@@ -199,6 +199,10 @@ def _is_closed_by_server(connection: Connection) -> bool:
     return True
 
 
+def _install_advice(extra: str) -> str:
+    return f"run `pip install '.[{extra}]'` in a checkout of coord, or see docs/install.md"
+
+
 def _set_password(arguments: dict[str, Any], password: str) -> None:
     # With None, the drivers read their own password files.
     arguments["password"] = password or None
@@ -238,7 +242,7 @@ class Database:
         try:
             self.engine: Engine = sa.create_engine(url, poolclass=NullPool, connect_args=arguments, hide_parameters=True, **more)
         except (ImportError, NoSuchModuleError) as error:
-            message = f"the driver for {url.drivername} is not installed ({error}): run pip install 'coord-core[{kind}]'"
+            message = f"the driver for {url.drivername} is not installed ({error}): {_install_advice(kind)}"
             raise InvalidConfig(message, faults=[message]) from error
         except (ArgumentError, TypeError, ValueError) as error:
             raise self.unusable(error) from error
@@ -262,7 +266,7 @@ class Database:
         """Convert a driver's exception that is not a database error into `InvalidConfig`."""
         advice = "correct the options in the engine's URL"
         if "cryptography" in str(error):
-            advice = f"run pip install 'coord-core[{self.kind}]'"
+            advice = _install_advice(self.kind)
         message = f"the driver cannot connect to the database ({type(error).__name__}: {error}): {advice}"
         return InvalidConfig(message, faults=[message])
 
