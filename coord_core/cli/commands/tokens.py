@@ -205,7 +205,7 @@ def revoke(settings: Settings, name: str, old: bool, file: Path | None, config_f
     else:
         settings.note(f"coord: {path}: {name} has only one token, so there is nothing to remove")
     _warn_of_missing_names(settings, path, revoked=name)
-    _check_not_stored(settings, name, old=old)
+    _check_not_stored(settings, entry, old=old)
 
 
 def _cluster_with_secret(settings: Settings) -> "ClientUrl | None":
@@ -258,11 +258,15 @@ def _check_stays_expired(settings: Settings, entry: "AccessEntry") -> None:
         raise CommandFailed(Exit.CONFLICT, f"{problem}: run `coord access revoke {entry.name}` first.  Nothing was changed")
 
 
-def _check_not_stored(settings: Settings, name: str, *, old: bool) -> None:
-    entry = _stored_if_reachable(settings).get(name)
-    if entry is not None and len(entry.hashes) > old:
+def _check_not_stored(settings: Settings, entry: "NamedToken", *, old: bool) -> None:
+    name, stored = entry.rights.name, _stored_if_reachable(settings)
+    if name in stored and len(stored[name].hashes) > old:
         advice = f"run `coord access revoke {name}{' --old' * old}`"
         raise CommandFailed(Exit.CONFLICT, f"{name} still has access, because the cluster stores it, too: {advice}")
+    older = replace(entry, hashes=entry.hashes[:-1])
+    if has_valid_copy(older.as_entry(), stored):
+        advice = f"run `coord access revoke {name}`"
+        settings.note(f"coord: warning: an old token of {name} stays valid, because the cluster stores it, too: {advice}")
 
 
 def _require_file(path: Path) -> Path:

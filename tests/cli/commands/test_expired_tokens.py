@@ -110,6 +110,17 @@ async def test_name_that_expired_in_the_file_and_in_the_cluster_gets_a_new_token
     assert accepted(["old", new], node) == [new]
 
 
+async def test_revoking_old_tokens_warns_if_one_stays_valid_in_the_cluster(node):
+    write_file(["old"], EXPIRY)
+    await coord("access", "import", FILE)
+    assert "stays valid" not in (await coord("tokens", "revoke", "anna", "--old")).stderr
+    new = (await coord("tokens", "add", "anna")).stdout.strip()
+    assert "an old token of anna stays valid" in (await coord("tokens", "revoke", "anna", "--old")).stderr
+    assert accepted(["old", new], node) == ["old", new]
+    await coord("access", "revoke", "anna", code=Exit.CONFLICT)  # the file still has the name
+    assert accepted(["old", new], node) == [new]
+
+
 STEPS = st.one_of(
     st.tuples(st.just("add"), st.sampled_from([1, 2, "never", None])),
     st.tuples(st.just("wait"), st.sampled_from([1, 2])),
