@@ -32,7 +32,7 @@ class SnapshotConfig:
     pending_bytes: int = 4 * _MIB
     #: Maximum number of chunks in flight to one follower.  A heartbeat may have to wait for them.
     window_chunks: int = 4
-    #: The leader offers a snapshot again after this time without progress.
+    #: The leader offers a snapshot again after this time without progress.  The follower answers only after as long a silence.
     retry_ticks: int = 10
     #: A snapshot transfer that takes longer is abandoned, because its snapshot must not stay on the disk forever.
     give_up_ticks: int = 12_000

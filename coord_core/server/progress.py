@@ -101,6 +101,8 @@ def lag_of(status: ReplicaStatus) -> str:
         return "" if status.ready else "was elected, but takes no commands yet"
     if status.contradicts_leader:
         return "takes no entries from the leader, whose log contradicts its own"
+    if not status.heard_commit and status.is_copying:
+        return "copies the leader's state"
     if not status.heard_commit:
         return "has just found the leader, and does not know yet which entries it lacks"
     return _describe_missing_entries(status) if status.heard_commit - status.applied_index > BEHIND_MAX else ""

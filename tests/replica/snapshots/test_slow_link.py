@@ -9,6 +9,7 @@ import pytest
 
 from coord_core.replica import PeerMessage, SnapshotAck, SnapshotChunk, SnapshotConfig, SnapshotInstalled, SnapshotOffer
 from coord_core.replica.snapshot_transfer import RecordsAsk, RecordsPart
+from coord_core.server.progress import lag_of
 from tests.replica.harness import TICK_MS
 from tests.replica.nodes import SMALL_SNAPSHOTS
 from tests.replica.with_topics import TopicCluster
@@ -142,6 +143,18 @@ def test_follower_catches_up_after_random_faults(seed):
         fault()
     nodes.wait(lambda: nodes.busy_until_ms < nodes.now_ms + 3_000)
     nodes.wait_caught_up(60_000)
+
+
+def test_restarted_follower_reports_that_it_copies_the_state():
+    """It learns the leader's commit index only after the transfer, which can take minutes."""
+    nodes = FarCluster(SMALL_SNAPSHOTS)
+    nodes.crash(nodes.far)
+    nodes.load(100)
+    nodes.replicas[nodes.leader].unreachable(nodes.far)
+    nodes.start(nodes.far)
+    nodes.reconnect()
+    nodes.wait(lambda: nodes.sent_of(SnapshotChunk))
+    assert lag_of(nodes.replicas[nodes.far].status()) == "copies the leader's state"
 
 
 def lose_leader_during_transfer(kind):
