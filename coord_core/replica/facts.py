@@ -22,6 +22,13 @@ class RoleChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class LeaderMissing:
+    """This node has known no leader for this time.  It reports that once per outage."""
+
+    missing_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class LeaderReady:
     """The leader has applied the first entry of its term.  It accepts commands, and all leases start again."""
 
@@ -219,6 +226,7 @@ class PermissionUsed:
 
 Fact: TypeAlias = (
     RoleChanged
+    | LeaderMissing
     | LeaderReady
     | SessionsEnded
     | LockBroken

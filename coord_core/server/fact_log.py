@@ -14,6 +14,7 @@ from coord_core.replica import (
     DiskSpaceChanged,
     DiskSpeedChanged,
     Fact,
+    LeaderMissing,
     LeaderReady,
     LogFills,
     MachineLoaded,
@@ -49,7 +50,7 @@ _LogLine: TypeAlias = tuple[int, str]
 _SnapshotEvent: TypeAlias = SnapshotTaken | SnapshotAbandoned | SnapshotSent | SnapshotInstalled | StateReplaced | MachineLoaded
 _DiskEvent: TypeAlias = DiskSpaceChanged | DiskSpeedChanged | DiskHangs | DiskAnswers | CommandsRefused | CommandsAccepted
 _ClusterEvent: TypeAlias = (
-    RoleChanged | LeaderReady | SessionsEnded | Stalled | ChangeWaits | StatesDiffer | LogFills | VersionRaised
+    RoleChanged | LeaderMissing | LeaderReady | SessionsEnded | Stalled | ChangeWaits | StatesDiffer | LogFills | VersionRaised
 )
 
 
@@ -115,6 +116,12 @@ def _cluster_line(fact: _ClusterEvent, status: ReplicaStatus) -> _LogLine:
     match fact:
         case RoleChanged(role, term, leader):
             return logging.INFO, f"is now {role} in term {term}; the leader is {_member_name(leader, status) or 'unknown'}"
+        case LeaderMissing(missing_ms):
+            needed = "its database" if status.shares_storage else "a majority of the nodes"
+            return logging.WARNING, (
+                f"has had no leader for {missing_ms // 1000} s: {needed} may be down, unreachable or too slow.  "
+                "Run `coord status` to see what to do"
+            )
         case LeaderReady(term, _, sessions):
             return (
                 logging.INFO,

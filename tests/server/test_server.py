@@ -13,6 +13,7 @@ from coord_core.config import RaftTimes
 from coord_core.errors import DataDirInUse, InvalidConfig, NodeError, StorageFailed, Unavailable
 from coord_core.protocol.messages import Ask, Redirect, Submit, Told
 from coord_core.protocol.values import ValueGet, ValueSet, ValueState
+from coord_core.replica.health import health_reports
 from coord_core.server.server import Server
 from coord_core.wire import codec
 from tests.support.servers import FailingStorage, Nodes, RawClient, SlowStorage, call, cut, hello
@@ -254,3 +255,13 @@ async def test_stopping_twice_and_querying_a_stopped_node_are_safe(nodes: Nodes)
     await nodes.stop("n2")
     with pytest.raises(Unavailable, match="stopped before it was a member"):
         await waiting
+
+
+async def test_node_without_a_leader_logs_a_warning(nodes: Nodes, monkeypatch, caplog) -> None:
+    await nodes.cluster(*NAMES)
+    monkeypatch.setattr(health_reports, "LEADER_MISSING_MS", 1_000)
+    await nodes.stop("n2")
+    await nodes.stop("n3")
+    line = "node n1 has had no leader for 1 s: a majority of the nodes may be down"
+    await until_async(lambda: line in caplog.text, "the warning")
+    assert [record.levelno for record in caplog.records if line in record.message] == [logging.WARNING]

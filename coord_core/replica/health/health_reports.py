@@ -15,7 +15,7 @@ from coord_core.raft.constants import NO_NODE
 from coord_core.raft.node import RaftNode
 from coord_core.raft.state import RaftRole
 from coord_core.replica.config import ReplicaConfig
-from coord_core.replica.facts import DiskSpaceChanged, Fact
+from coord_core.replica.facts import DiskSpaceChanged, Fact, LeaderMissing
 from coord_core.replica.health.hung_disk import HANGS_AFTER_MS_MAX, HungDiskDetector
 from coord_core.replica.work import Work
 from coord_core.storage.disk_space import UNMEASURED, DiskSpace, SpaceLevel
@@ -24,6 +24,9 @@ from coord_core.types import LogIndex, NodeId, Term
 #: A report is repeated after this many ticks.  After three missing reports, the last one is stale.
 REPEAT_TICKS = 20
 STALE_TICKS = 3 * REPEAT_TICKS
+
+#: A node warns when it has known no leader for this time, which is much longer than a normal election.
+LEADER_MISSING_MS = 10_000
 
 #: The timeout of a leadership transfer allows for this many disk writes.  The new leader must finish its current write, store the
 #: remaining entries, and store its vote.  Each of these may wait for another kind of write, and take longer than usual.
@@ -144,6 +147,7 @@ class ClusterHealth:
         self.access_revision: int | None = None
         #: Ticks since the last change of leader or term.
         self.ticks = 0
+        self._leaderless_ms = 0
         self._is_due = False
         self._facts: list[Fact] = []
 
@@ -248,6 +252,16 @@ class ClusterHealth:
             self.add_facts(news)
             self._raft.disk_hangs(self.disk.hangs)
             self.changed()
+        self._check_leader()
+
+    def _check_leader(self) -> None:
+        if self._raft.leader_id != NO_NODE:
+            self._leaderless_ms = 0
+            return
+        before_ms = self._leaderless_ms
+        self._leaderless_ms += self._tick_ms
+        if before_ms < LEADER_MISSING_MS <= self._leaderless_ms:
+            self.add_facts(LeaderMissing(self._leaderless_ms))
 
     def receive_report(self, message: Vitals) -> bool:
         """Accept a report.  Return whether it is valid: from this term, and from the leader or, on a leader, from a member."""

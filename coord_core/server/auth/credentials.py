@@ -358,6 +358,8 @@ class Credentials:
             _check_not_expired(table.by_name[rights.name])
             return rights
         if may_be_stored and freshness is not Freshness.CURRENT:
+            if self._config.has_engine:
+                raise Unavailable("this node cannot check the token yet: its database may be down, or the token is wrong or new")
             why = "it has no leader" if freshness is Freshness.LEADERLESS else "it is not up to date"
             raise Unavailable(f"this node does not know the token, which is wrong or new: {why}")
         return None

@@ -450,6 +450,23 @@ async def test_node_waits_for_an_unreachable_database(nodes: Nodes, engine: Shar
     assert await nodes.owner() is server
 
 
+async def test_node_that_cannot_read_the_stored_tokens_names_its_database(nodes: Nodes, engine: SharedMemory, tmp_path) -> None:
+    (tmp_path / "token").write_text("the token of the cluster")
+    engine.set_up(False)
+    server = await nodes.start("a", token_file=tmp_path / "token")
+
+    async def refusal():
+        client = await RawClient.dial(server.client_address)
+        return await client.greet(hello(token="5a" * 32))
+
+    refused = await refusal()
+    assert refused.code == "Unavailable"
+    assert "its database may be down" in refused.message
+    engine.set_up(True)
+    await nodes.owner()
+    assert (await refusal()).code == "AuthenticationFailed"
+
+
 async def test_active_node_waits_for_its_database(
     nodes: Nodes, engine: SharedMemory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
