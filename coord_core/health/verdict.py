@@ -643,11 +643,22 @@ def _check_replica_states(facts: _ClusterSummary) -> Iterator[Finding]:
     learners = {member.name for member in facts.report.members} - {*facts.report.voters} if not facts.engine else set[str]()
     for name, lag in facts.behind.items():
         if name not in healing | learners:
-            to_do = "If this does not end, check whether its disk or its network is slow"
-            yield Finding(f"it is not up to date: it {lag}", to_do, WARNING, FindingKind.BEHIND, name)
+            yield _lag_finding(facts, name, lag)
     for name in sorted(learners - {*facts.down}):
         lag = facts.behind.get(name, "is a new node that catches up")
         yield Finding(f"it does not vote yet: it {lag}", "", NOTICE, FindingKind.NO_VOTE, name)
+
+
+def _lag_finding(facts: _ClusterSummary, name: str, lag: str) -> Finding:
+    to_do = "If this does not end, check whether its disk or its network is slow"
+    needs_snapshot = facts.leader is not None and name in facts.leader.copying
+    if needs_snapshot and name in facts.low:
+        lag = "needs disk space for the leader's snapshot, and keeps its old messages until all new ones have arrived"
+        to_do = (
+            "If this does not end, enlarge its volume, or replace the node: start it on an empty data directory with "
+            "`coord server --replace`"
+        )
+    return Finding(f"it is not up to date: it {lag}", to_do, WARNING, FindingKind.BEHIND, name)
 
 
 def _check_lost_entries(facts: _ClusterSummary) -> Iterator[Finding]:

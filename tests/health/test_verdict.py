@@ -239,6 +239,19 @@ def test_index_jump_after_recovery_is_not_reported_as_follower_lag() -> None:
     assert found.tolerates == 0
 
 
+@pytest.mark.parametrize("disk", ["low", "full"])
+def test_node_without_space_for_the_leaders_snapshot_should_be_replaced(disk) -> None:
+    """Without a snapshot, it holds no old messages, and a new node would need as much space."""
+
+    def advised(found):
+        return [text.partition(":")[0] for text in texts(found) if "--replace" in text]
+
+    short = node_report("n2", disk=disk, lag="lacks 20,000 entries of the log")
+    assert advised(verdict(node_report("n1", copying=("n2",)), short, node_report("n3"))) == ["n2"]
+    assert advised(judge_own(own("n1", copying=("n2",), low_disks=("n2",)))) == ["n2"]
+    assert advised(verdict(node_report("n1", copying=("n3",)), short, node_report("n3"))) == []
+
+
 def test_new_nodes_are_reported_as_not_voting_yet() -> None:
     """A cluster that was recovered has one voter until the others have its state."""
     found = judge_own(own("n1", voters=(1,), copying=("n2",)))
