@@ -268,6 +268,7 @@ FACTORIES: dict[str, Callable[[Client, str], Any]] = {
     "RemoteMember": lambda client, path: client.group(path).member(1),
     "ScheduledWork": lambda client, path: scheduled(client, path),
     "SessionView": lambda client, path: client.session,
+    "Subscription": lambda client, path: client.topic(path).subscribe(),
 }
 #: The record classes that an application creates itself, each with a call that uses it.
 RECORDS: dict[type, Callable[[Client, str, Any], Any]] = {
@@ -321,7 +322,9 @@ def classes() -> Iterator[type]:
     """Yield all public classes of the blocking client that have methods with arguments."""
     for thing in (getattr(coord_core, name) for name in coord_core.__all__):
         is_ours = inspect.isclass(thing) and not issubclass(thing, BaseException | enum.Enum) and thing not in RECORDS
-        if is_ours and not thing.__name__.startswith("Async") and any(call.arguments() for call in calls_of(thing)):
+        if not is_ours or thing is coord_core.Consumer:  # the async form of `Subscription`
+            continue
+        if not thing.__name__.startswith("Async") and any(call.arguments() for call in calls_of(thing)):
             yield thing
 
 

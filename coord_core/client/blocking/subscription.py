@@ -5,6 +5,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from coord_core.client.arguments import Seconds
 from coord_core.client.resources.consuming import Consumer
 from coord_core.client.runtime.nested_calls import record_iteration
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
@@ -44,6 +45,29 @@ class Subscription(Iterator[M], Generic[M]):
             return self._client.run(self._inner.__anext__, self._requeue_message)
         except (StopAsyncIteration, SessionClosed):  # `SessionClosed` is raised if the client's thread has already stopped
             raise StopIteration from None
+
+    def wait_message(self, timeout: Seconds | None = None) -> M | None:
+        """Return the next message, or None if none comes within `timeout`.
+
+            client.topic("/orders").publish(b"new order")
+            with client.topic("/orders").subscribe("earliest") as orders:
+                if order := orders.wait_message(timeout=5):
+                    print(order.payload)
+
+        It marks the message before as processed, as iteration does. After a timeout, the
+        subscription stays open and loses no message. None does not mean that there are no
+        messages: the cluster may be down, or another process may be the group's consumer.
+
+        Args:
+            timeout: Seconds to wait. None: no limit. 0: return only a message that has
+                reached this process; others are fetched for a later call.
+
+        Raises:
+            SessionClosed: The subscription or its client is closed.
+            CoordError: As iteration does, for example `WrongType` or `PermissionDenied`.
+        """
+        record_iteration()
+        return self._client.run(lambda: self._inner.wait_message(timeout), self._requeue_message)
 
     def start(self) -> None:
         """Subscribe now, instead of with the first message that you ask for.

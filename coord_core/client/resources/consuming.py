@@ -6,17 +6,22 @@ message. Notifications contain short messages; the consumer fetches the others, 
 Messages that were returned and not committed are returned again, to the group's consumer at that time. None is left out, except
 those that the topic's retention has removed. The consumer waits while there is no leader or no session; errors that need the
 caller's attention are raised. A listener has no caller, so its consumer logs these errors and retries.
+
+`wait_message` sends its requests in a task, a *step*, which continues after the timeout. If the timeout cancelled them, a caller
+whose timeout is shorter than a round trip would never get a message. A step never takes a message from the buffer, so none is lost.
+It never waits for a publisher either, so a consumer that its user has dropped is still collected.
 """
 
 import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from coord_core.aliases import released_names
+from coord_core.client.arguments import Seconds, timeout_seconds
 from coord_core.client.resources.consumer_group import Position, Sharing
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.listeners import is_inside
@@ -159,6 +164,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._commit_at_s = 0.0
         # This lock serializes the fetches of tasks and threads that share the subscription. Otherwise each would get all messages.
         self._fetching = asyncio.Lock()
+        # The last step of `wait_message`, until a caller has got its outcome. The next holder of `_fetching` waits for it.
+        self._step: asyncio.Task[Feed | None] | None = None
         # The message that was returned to the caller and is not processed yet.
         self._current_message: tuple[int, M] | None = None
         self._pause_s = POLL_S_MIN
@@ -199,17 +206,13 @@ class Consumer(AsyncIterator[M], Generic[M]):
         return self
 
     async def __anext__(self) -> M:
-        if not self._closed:
-            self._source.driver().check_loop()
-        self.worked_off()
-        await self._yield_to_loop()
-        if self._is_consumer and not self.is_consumer_locally():
-            self._lose_consumer_role()
+        await self._prepare_read()
         try:
-            if self._buffer and self._processed_offset is not None and self._commits and not self._closed:
-                await self._commit_if_due()
+            if self._is_commit_due():
+                await self._commit_periodically()
             while not self._buffer and not self._closed:
                 async with self._fetching:
+                    await self._finish_step()
                     # another task may have filled the buffer while this one waited for the lock
                     if not self._buffer and not self._closed:
                         await self._fetch_or_wait()
@@ -217,6 +220,85 @@ class Consumer(AsyncIterator[M], Generic[M]):
             raise StopAsyncIteration from None
         if self._closed:
             raise StopAsyncIteration
+        return self._pop_message()
+
+    async def wait_message(self, timeout: Seconds | None = None) -> M | None:
+        """Return the next message, or None if none comes within `timeout`.
+
+            await client.topic("/orders").publish(b"new order")
+            async with client.topic("/orders").subscribe("earliest") as orders:
+                if order := await orders.wait_message(timeout=5):
+                    print(order.payload)
+
+        It marks the message before as processed, as iteration does. After a timeout, the
+        subscription stays open and loses no message. None does not mean that there are no
+        messages: the cluster may be down, or another process may be the group's consumer.
+
+        Args:
+            timeout: Seconds to wait. None: no limit. 0: return only a message that has
+                reached this process; others are fetched for a later call.
+
+        Raises:
+            SessionClosed: The subscription or its client is closed.
+            CoordError: As iteration does, for example `WrongType` or `PermissionDenied`.
+        """
+        timeout_s = timeout_seconds(timeout)
+        await self._prepare_read()
+        try:
+            async with asyncio.timeout(timeout_s), self._fetching:
+                await self._fill_buffer_in_steps()
+        except TimeoutError:
+            self._check_consumer_role()
+            self._take_arrived_notifications()
+        if self._closed:
+            raise SessionClosed(f"this subscription of {self._source.full_path} was closed: subscribe again, with an open client")
+        if not self._buffer:
+            return None
+        return self._pop_message()
+
+    async def _fill_buffer_in_steps(self) -> None:
+        await self._finish_step()
+        if self._is_commit_due():
+            await self._run_step(self._commit_periodically())
+        while not self._buffer and not self._closed:
+            idle_feed = await self._run_step(self._fetch_or_wait(return_if_idle=True))
+            if idle_feed is not None:
+                await idle_feed.wait_ready()
+
+    async def _run_step(self, requests: Coroutine[Any, Any, Feed | None]) -> Feed | None:
+        self._step = asyncio.create_task(requests)
+        self._step.add_done_callback(_retrieve_exception)
+        return await self._finish_step()
+
+    async def _finish_step(self) -> Feed | None:
+        """Wait for the step, if there is one; return its result or raise its error.  It continues if the caller is cancelled."""
+        step = self._step
+        if step is None:
+            return None
+        if not step.done():
+            await asyncio.wait([step])
+        if self._step is step:
+            self._step = None
+        if step.cancelled() or self._closed:
+            return None
+        return step.result()
+
+    def _cancel_step(self) -> None:
+        if self._step is not None:
+            self._step.cancel()
+
+    async def _prepare_read(self) -> None:
+        if not self._closed:
+            self._source.driver().check_loop()
+        self.worked_off()
+        await self._yield_to_loop()
+        self._check_consumer_role()
+
+    def _check_consumer_role(self) -> None:
+        if self._is_consumer and not self.is_consumer_locally():
+            self._lose_consumer_role()
+
+    def _pop_message(self) -> M:
         self._current_message = self._buffer.popleft()
         if self._feed is not None and self._listening is None:
             self._feed.start_processing()
@@ -246,7 +328,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         return () if self._feed is None else self._feed.blocked
 
     def _take_back(self, message: M) -> None:
-        """Requeue a message that the interrupted caller of `__anext__` did not receive (for the blocking client)."""
+        """Requeue a message that an interrupted caller did not receive (for the blocking client)."""
         if self._current_message is not None and self._current_message[1] is message:
             self._buffer.appendleft(self._current_message)
             self._current_message = None
@@ -287,13 +369,19 @@ class Consumer(AsyncIterator[M], Generic[M]):
         Raises:
             CoordError: As every call does.
         """
-        if self._is_group and await self._is_group_acquisition_refused():
+        if self._step is not None:
+            self._source.driver().check_loop()
+            await self._finish_step()
+        if not self.is_consumer_locally() and await self._is_group_acquisition_refused():
+            return
+        if self._feed is not None and self._feed.ended is None:
+            self._source.driver().check_loop()
             return
         if self._is_from_latest and not self._is_group and self._feed is None:
             self._feed = await self._subscribe(self._source.kind)
             await self._receive_notification(self._feed)
-        else:
-            await self._wait_for_notification()
+        elif feed := await self._message_feed():
+            await self._receive_notification(feed)
 
     async def aclose(self) -> None:
         """Stop reading, and commit what was processed.
@@ -318,11 +406,11 @@ class Consumer(AsyncIterator[M], Generic[M]):
     def _start_closing(self) -> "asyncio.Future[None]":
         self._closed = True
         self._unregister()
+        self._cancel_step()
         if self._closing is None:
             self._overdue = asyncio.get_running_loop().create_future()
             self._closing = asyncio.ensure_future(self._close(self._overdue))
-            # Retrieve the exception, in case no caller waits any more.
-            self._closing.add_done_callback(lambda closing: closing.cancelled() or closing.exception())
+            self._closing.add_done_callback(_retrieve_exception)
         return self._closing
 
     async def _close(self, overdue: "asyncio.Future[None]") -> None:
@@ -399,14 +487,18 @@ class Consumer(AsyncIterator[M], Generic[M]):
                 "messages of %s can come again: they were processed, but not committed: %s", self._source.full_path, failure
             )
 
-    async def _fetch_or_wait(self) -> None:
+    async def _fetch_or_wait(self, *, return_if_idle: bool = False) -> Feed | None:
+        """Make progress towards the next message.  `return_if_idle`: return an idle feed instead of waiting for it."""
         try:
-            if not self._is_consumer:
-                await self._try_to_become_consumer()
-                return
-            await self._commit_offset()
-            if not (self._needs_fetch and await self._fetch_messages()):
-                await self._wait_for_notification()
+            feed = await self._send_requests()
+            if feed is None:
+                return None
+            if return_if_idle and feed.is_idle:
+                return feed
+            if feed is self._vacancies:
+                feed.acknowledge(await feed.get())
+            else:
+                await self._receive_notification(feed)
         except SessionClosed:
             raise
         except (RetryableError, OutcomeUnknown):
@@ -419,17 +511,36 @@ class Consumer(AsyncIterator[M], Generic[M]):
             if self._listening is None:
                 raise
             await self._listener_retries.pause(error)
+        return None
 
-    async def _commit_if_due(self) -> None:
+    async def _send_requests(self) -> Feed | None:
+        """Claim the group, commit or fetch.  If a notification is needed next, return its feed."""
+        if not self._is_consumer:
+            return await self._try_to_become_consumer()
+        if self._needs_commit:
+            # Do nothing after the commit: `wait_message` may have returned another message meanwhile.
+            await self._commit_offset()
+            return None
+        if self._needs_fetch and await self._fetch_messages():
+            return None
+        return await self._message_feed()
+
+    @property
+    def _needs_commit(self) -> bool:
+        return self._commits and self._processed_offset is not None
+
+    def _is_commit_due(self) -> bool:
+        if self._closed or not self._buffer:
+            return False
+        return self._needs_commit and asyncio.get_running_loop().time() >= self._commit_at_s
+
+    async def _commit_periodically(self) -> None:
         """Commit from time to time while fetched messages are left.
 
         So fewer messages are redelivered after a crash, and a consumer that was replaced, or whose topic was deleted, notices it
         soon.
         """
-        now_s = asyncio.get_running_loop().time()
-        if now_s < self._commit_at_s:
-            return
-        self._commit_at_s = now_s + COMMIT_INTERVAL_S
+        self._commit_at_s = asyncio.get_running_loop().time() + COMMIT_INTERVAL_S
         try:
             await self._commit_offset()
         except (RetryableError, OutcomeUnknown):
@@ -447,25 +558,31 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._processed_offset, self._missed_uncommitted = None, 0
         if self._is_group:
             self._buffer.clear()
+            self._current_message = None
+            self._cancel_step()  # its fetch would fill the buffer again
         self._unsubscribe()
 
-    async def _try_to_become_consumer(self) -> None:
-        """Become the group's consumer, or wait for a moment at which that may be possible."""
+    async def _try_to_become_consumer(self) -> Feed | None:
+        """Become the group's consumer, or return the feed that reports when that may be possible."""
         if await self._is_group_acquisition_refused():
-            await self._wait_until_vacant()
-        elif not self._is_consumer:
-            await self._wait_for_notification()  # wait for the topic's first message
+            return await self._vacancy_feed()
+        if not self._is_consumer:
+            return await self._message_feed()  # wait for the topic's first message
+        return None
 
-    async def _wait_until_vacant(self) -> None:
-        """Return when the consumer may have left: the first time at once, because it may have left before the subscription."""
+    async def _vacancy_feed(self) -> Feed | None:
+        """Return the feed that reports when the consumer may have left; None after a pause, if the caller must poll.
+
+        Its first item comes at once, because the consumer may have left before the subscription.
+        """
         if self._vacancies is None or self._vacancies.ended is not None:
             try:
                 self._vacancies = await self._subscribe(f"{self._source.kind}-consumer")
             # nodes of release 0.1.0 cannot notify of a consumer's exit, so poll instead
             except (LimitExceeded, UnsupportedVersion):
                 await self._back_off()
-                return
-        self._vacancies.acknowledge(await self._vacancies.get())
+                return None
+        return self._vacancies
 
     async def _is_group_acquisition_refused(self) -> bool:
         """Claim the group; return whether another process is its consumer.
@@ -510,7 +627,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if (self._commits or by_hand) and done is not None:
             await self._source.commit(done, self._missed_uncommitted)
             self._missed_uncommitted = 0
-        self._processed_offset = None
+        if self._processed_offset == done:  # the caller may have processed more messages meanwhile
+            self._processed_offset = None
 
     @property
     def _needs_fetch(self) -> bool:
@@ -543,16 +661,16 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     # --- notifications -----------------------------------------------------------------------------------------------------------
 
-    async def _wait_for_notification(self) -> None:
-        """Wait for a notification. It may be about messages that were read already."""
+    async def _message_feed(self) -> Feed | None:
+        """Return the feed of new messages, which may have been read already; None after a pause, if the caller must poll."""
         if self._feed is None:
             try:
                 self._feed = await self._subscribe(self._source.kind)
             except LimitExceeded:
                 await self._back_off()
-                return
-        if self._feed is not None:
-            await self._receive_notification(self._feed)
+                return None
+            self._end = None  # unknown until the feed's first item
+        return self._feed
 
     async def _subscribe(self, kind: str) -> Feed:
         feed = await subscribe(self._source.driver(), kind, self._source.full_path)
@@ -566,6 +684,20 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._pause_s = POLL_S_MIN
         self._take(item)
         self._acknowledge_notifications()
+
+    def _take_arrived_notifications(self) -> None:
+        """Look for the next message in the notifications that have arrived, without waiting for a commit."""
+        if self._feed is None or self._fetching.locked():
+            return
+        while not self._buffer:
+            # In these states a step may be about to move the position, so only the step may take notifications.
+            if self._needs_fetch or not self._is_consumer:
+                return
+            item = self._feed.get_nowait()
+            if item is None:
+                return
+            self._take(item)
+            self._acknowledge_notifications()
 
     def _take(self, item: Item) -> None:
         """Process a notification about the topic.  This is a separate method for tests."""
@@ -630,3 +762,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
     async def _back_off(self) -> None:
         await asyncio.sleep(self._pause_s)
         self._pause_s = min(2 * self._pause_s, POLL_S_MAX)
+
+
+def _retrieve_exception(future: "asyncio.Future[Any]") -> None:
+    """Keep asyncio from logging an exception for which no caller waits any more."""
+    if not future.cancelled():
+        future.exception()

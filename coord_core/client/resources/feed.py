@@ -64,6 +64,19 @@ class Feed:
         """Return the next item, when it comes. Raises `LostError` if there will be no more."""
         return await self._inbox.get()
 
+    def get_nowait(self) -> Item | None:
+        """Return the next item if it has arrived."""
+        return self._inbox.get_nowait()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether `get` would wait until the resource changes.  The first item, the state, comes without a change."""
+        return self._inbox.is_idle
+
+    async def wait_ready(self) -> None:
+        """Wait until there is an item or the feed has ended.  Take no item."""
+        await self._inbox.wait_ready()
+
     def acknowledge(self, item: Item) -> None:
         """Mark the item as processed: the cluster may send more, and operations that wait for it can complete."""
         self._driver.acknowledge(self.subscription, item.revision)
@@ -104,7 +117,24 @@ class _Inbox:
         self._owned = owned
         self._items: deque[Item] = deque()
         self._arrived = asyncio.Event()
+        self._has_received = False
         self.ended: CoordError | None = None
+
+    @property
+    def _is_ready(self) -> bool:
+        return bool(self._items) or self.ended is not None
+
+    @property
+    def is_idle(self) -> bool:
+        return self._has_received and not self._is_ready
+
+    async def wait_ready(self) -> None:
+        while not self._is_ready:
+            self._arrived.clear()
+            await self._arrived.wait()
+
+    def get_nowait(self) -> Item | None:
+        return self._items.popleft() if self._items else None
 
     async def get(self) -> Item:
         while not self._items:
@@ -121,6 +151,7 @@ class _Inbox:
                 _clean_up(self._driver, self.session_id, Unsubscribe(self._subscription))
         else:
             self._items.append(delivery)
+            self._has_received = True
         self._arrived.set()
 
     def close(self) -> None:

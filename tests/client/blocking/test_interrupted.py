@@ -222,7 +222,10 @@ def interrupted_after_the_result() -> Iterator[None]:
         yield
 
 
-async def test_message_that_an_interrupted_caller_did_not_get_is_returned_next(node: list[str], shell: SyncShell) -> None:
+@pytest.mark.parametrize("method", ["__next__", "wait_message"])
+async def test_message_that_an_interrupted_caller_did_not_get_is_returned_next(
+    method: str, node: list[str], shell: SyncShell
+) -> None:
     topic = shell.connect(node).topic("/t")
 
     def read() -> bytes:
@@ -230,7 +233,7 @@ async def test_message_that_an_interrupted_caller_did_not_get_is_returned_next(n
         topic.publish(b"second")
         with topic.subscribe("earliest") as subscription:
             with interrupted_after_the_result():
-                next(subscription)
+                getattr(subscription, method)()
             return next(subscription).payload
 
     assert await shell.go(read) == b"first"
