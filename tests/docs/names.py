@@ -47,6 +47,9 @@ ELSEWHERE = {
     "unlock_before_run",
     "task_create_missing_queue_exchange_type",
     "worker_process_init",
+    # names of Atomix
+    *("DistributedLock.class", "election.onElection", "election.isLeader", "group.leave", "group.onJoin", "group.onLeave"),
+    *("topic.onMessage", "topic.with"),
     # names of other programs
     "--auto-compaction-retention",  # an option of etcd
     "new_callable",  # an argument of `mock.patch`
