@@ -184,7 +184,8 @@ Examples:
 def revoke(settings: Settings, name: str, old: bool, file: Path | None, config_file: Path | None) -> None:
     """Remove NAME and all its tokens from the access file.
 
-    Exit code 5: the file has no NAME.  Exit code 6: the cluster answers, and also stores NAME (`coord access import`).
+    Exit code 5: the file has no NAME.  Exit code 6: the cluster answers, and also stores NAME (`coord access import`).  If NAME
+    has expired only in the file, the file then stays as it is.
     """
     from coord_core.cli.access_file import changing
 

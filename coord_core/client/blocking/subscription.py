@@ -72,8 +72,8 @@ class Subscription(Iterator[M], Generic[M]):
     def start(self) -> None:
         """Subscribe now, instead of with the first message that you ask for.
 
-        From then on ATOMIC publishes wait for this subscription, unless another process is the
-        group's consumer.
+        From then on ATOMIC publishes wait for this subscription, unless it has found that another
+        process is the group's consumer.
 
         Raises:
             CoordError: As every call does.

@@ -168,6 +168,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._step: asyncio.Task[Feed | None] | None = None
         # The message that was returned to the caller and is not processed yet.
         self._current_message: tuple[int, M] | None = None
+        # Whether the group was lost while the caller had that message, so that it cannot be committed.
+        self._is_message_stale = False
         self._pause_s = POLL_S_MIN
         #: The subscription to new messages. It is None until the end of the topic is reached, and again after the session is lost.
         self._feed: Feed | None = None
@@ -291,6 +293,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if not self._closed:
             self._source.driver().check_loop()
         self.worked_off()
+        self._is_message_stale = False
         await self._yield_to_loop()
         self._check_consumer_role()
 
@@ -343,6 +346,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
                 gone. Iteration continues when this one becomes the consumer again.
             CoordError: As every call does.
         """
+        if self._is_message_stale:
+            raise NotHolder(f"the message was not committed: this process is no longer the consumer of {self._source.full_path}")
         self.worked_off()
         try:
             await self._commit_offset(by_hand=self._is_group)
@@ -363,8 +368,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
     async def start(self) -> None:
         """Subscribe now, instead of with the first message that you ask for.
 
-        From then on ATOMIC publishes wait for this subscription, unless another process is the
-        group's consumer.
+        From then on ATOMIC publishes wait for this subscription, unless it has found that another
+        process is the group's consumer.
 
         Raises:
             CoordError: As every call does.
@@ -372,13 +377,14 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if self._step is not None:
             self._source.driver().check_loop()
             await self._finish_step()
+        # A second claim would go back to the committed offset, and repeat messages.
         if not self.is_consumer_locally() and await self._is_group_acquisition_refused():
             return
         if self._feed is not None and self._feed.ended is None:
             self._source.driver().check_loop()
             return
         if self._is_from_latest and not self._is_group and self._feed is None:
-            self._feed = await self._subscribe(self._source.kind)
+            self._feed = await self._subscribe(self._source.kind)  # unlike `_message_feed`, this raises `LimitExceeded`
             await self._receive_notification(self._feed)
         elif feed := await self._message_feed():
             await self._receive_notification(feed)
@@ -544,7 +550,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
         try:
             await self._commit_offset()
         except (RetryableError, OutcomeUnknown):
-            return  # Ignore the failed commit: the next commit covers these messages too.
+            # The next commit covers these messages too, unless the lease has ended meanwhile.
+            self._check_consumer_role()
         except (LostError, NotHolder, NotFound):
             self._lose_consumer_role()
         except CoordError:
@@ -558,7 +565,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._processed_offset, self._missed_uncommitted = None, 0
         if self._is_group:
             self._buffer.clear()
-            self._current_message = None
+            if self._current_message is not None:
+                self._current_message = None
+                self._is_message_stale = True
             self._cancel_step()  # its fetch would fill the buffer again
         self._unsubscribe()
 

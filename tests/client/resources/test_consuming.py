@@ -119,6 +119,21 @@ async def test_fetched_messages_are_discarded_when_the_session_is_lost() -> None
 
 
 @pytest.mark.usefixtures("commit_every_message")
+@pytest.mark.parametrize("read", [anext, Consumer.wait_message])
+async def test_fetched_messages_are_discarded_when_the_session_is_lost_during_a_commit(read) -> None:
+    topic = Topic()
+    consumer = Consumer(topic, "earliest", commit=True)
+    await read(consumer)
+
+    async def lose_session(*_):
+        topic.attachment_id = 8
+        raise Unavailable("no leader")
+
+    topic.commit = lose_session
+    assert await read(consumer) == "1/0"
+
+
+@pytest.mark.usefixtures("commit_every_message")
 async def test_fetched_messages_are_delivered_while_no_leader_answers() -> None:
     """They are committed with the next ones."""
     topic = Topic()

@@ -10,7 +10,7 @@ import pytest
 
 from coord_core import Consistency, OutgoingMessage
 from coord_core.client.resources import consuming
-from coord_core.errors import InvalidRequest, SessionClosed, WrongType
+from coord_core.errors import InvalidRequest, NotHolder, SessionClosed, WrongType
 from tests.client.cancelling import cancelled
 from tests.client.inspection import subscriptions
 from tests.client.shells import ASYNC_ONLY, AsyncShell
@@ -270,6 +270,26 @@ async def test_offset_in_a_deleted_topic_is_not_committed_to_the_next_one(shell,
     await request_ended(messages)
     assert (await poll(shell, messages)).payload == b"0"
     assert await shell.go(topic.committed, "g") == 0
+
+
+async def test_commit_fails_if_the_group_was_lost_while_the_caller_had_a_message(shell, node_with_disk, monkeypatch):
+    monkeypatch.setattr(consuming, "COMMIT_INTERVAL_S", 0)
+    node, disk = node_with_disk
+    topic = shell.connect(node).topic("/t")
+    await publish(shell, topic, b"0", b"1")
+    messages = shell.connect(node).topic("/t").subscribe("earliest", group="g")
+    await poll(shell, messages)
+    await shell.go(topic.claim, "g", takeover=True)
+    disk.clear()
+    assert (await shell.go(messages.wait_message, 0)).offset == 1
+    disk.set()
+    await request_ended(messages)
+    with pytest.raises(NotHolder):
+        await shell.go(messages.commit)
+    await shell.go(topic.release, "g")
+    assert (await poll(shell, messages)).offset == 0
+    await shell.go(messages.commit)
+    assert await shell.go(topic.committed, "g") == 1
 
 
 async def test_error_after_the_timeout_is_raised_by_a_later_call(shell, node):

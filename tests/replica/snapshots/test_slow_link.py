@@ -145,6 +145,20 @@ def test_follower_catches_up_after_random_faults(seed):
     nodes.wait_caught_up(60_000)
 
 
+def test_follower_with_a_wrong_state_gets_the_leaders():
+    """It receives the log meanwhile, and Raft knows nothing of the transfer."""
+    nodes = FarCluster()
+    nodes.fill(SnapshotChunk)
+    nodes.reconnect()
+    nodes.wait_caught_up(20_000)
+    nodes.disks[nodes.far].mark_state_wrong("it differs")
+    nodes.crash(nodes.far)
+    nodes.start(nodes.far)
+    assert nodes.replicas[nodes.far].status().healing
+    nodes.wait(lambda: not nodes.replicas[nodes.far].status().healing, 20_000)
+    nodes.wait(nodes.are_in_sync)
+
+
 def test_restarted_follower_reports_that_it_copies_the_state():
     """It learns the leader's commit index only after the transfer, which can take minutes."""
     nodes = FarCluster(SMALL_SNAPSHOTS)
