@@ -254,9 +254,12 @@ class Consumer(AsyncIterator[M], Generic[M]):
             self._take_arrived_notifications()
         if self._closed:
             raise SessionClosed(f"this subscription of {self._source.full_path} was closed: subscribe again, with an open client")
-        if not self._buffer:
-            return None
-        return self._pop_message()
+        if self._buffer:
+            return self._pop_message()
+        if self._feed is not None and not self._fetching.locked():
+            # Nobody reads until the caller returns, so its own ATOMIC publishes must not wait for this subscription.
+            self._feed.start_processing()
+        return None
 
     async def _fill_buffer_in_steps(self) -> None:
         await self._finish_step()
@@ -294,6 +297,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
             self._source.driver().check_loop()
         self.worked_off()
         self._is_message_stale = False
+        if self._feed is not None:
+            self._feed.end_processing()
         await self._yield_to_loop()
         self._check_consumer_role()
 

@@ -170,6 +170,36 @@ async def test_atomic_publish_of_the_reader_does_not_wait_for_itself(shell, node
     assert {each.reason for each in published.unacknowledged} <= {"deadlock"}
 
 
+@ASYNC_ONLY
+@EACH_KIND
+async def test_readers_own_atomic_publish_after_a_timeout_does_not_wait_for_it(shell, node, options):
+    topic = shell.connect(node).topic("/t").with_consistency(Consistency.ATOMIC)
+    messages = topic.subscribe(**options)
+    await messages.start()
+    assert await messages.wait_message(0) is None
+    published = await topic.publish(b"0")
+    assert [each.reason for each in published.unacknowledged] == ["deadlock"]
+    assert (await messages.wait_message()).payload == b"0"
+
+
+@ASYNC_ONLY
+async def test_atomic_publish_waits_again_when_another_task_has_taken_over_reading(shell, node):
+    topic = shell.connect(node).topic("/t").with_consistency(Consistency.ATOMIC)
+    messages = topic.subscribe()
+    await messages.start()
+    assert await messages.wait_message(0) is None
+
+    async def read():
+        await messages.wait_message()
+        messages.worked_off()
+
+    reading = asyncio.create_task(read())
+    await until_async(messages._fetching.locked)
+    assert await messages.wait_message(0) is None
+    assert not (await topic.publish(b"0")).unacknowledged
+    await reading
+
+
 async def test_manual_commit_after_a_timeout_commits_the_last_message(shell, node):
     topic = shell.connect(node).topic("/t")
     await publish(shell, topic, b"0")
