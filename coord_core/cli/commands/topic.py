@@ -207,7 +207,8 @@ def lag(settings: Settings, name: str) -> None:
 def seek(settings: Settings, name: str, group: str, to: "From") -> None:
     """Set the position of the consumer group GROUP in the topic NAME.
 
-    TO is an offset, `earliest`, `latest`, a time (2026-01-31T12:00) or an age (2h).  The group continues there.
+    TO is an offset, `earliest`, `latest`, a time (2026-01-31T12:00) or an age (2h).  The group continues there.  If there is
+    no such group, the command creates it.
 
     Exit code 6: the group has a consumer; stop it first.
     """
