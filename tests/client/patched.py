@@ -60,9 +60,15 @@ def granted_too_late(green: Any, connect: Callable[[], Any]) -> None:
     """A lock that is granted to a killed greenlet goes to the next waiter, wherever the grant was at that moment."""
     client, other = connect(), connect()
     held, next_ = other.lock("/a"), other.lock("/a")
+
+    def acquire_unless_killed() -> None:
+        lock = client.lock("/a")
+        lock.acquire()
+        lock.release()  # on a busy machine, `acquire` can return before the kill
+
     for round_ in range(20):
         held.acquire()
-        waiter = green.spawn(client.lock("/a").acquire)
+        waiter = green.spawn(acquire_unless_killed)
         poll(green, other.lock("/a").waiters)
         green.spawn(held.release)
         for _ in range(round_):
