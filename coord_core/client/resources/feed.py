@@ -140,8 +140,7 @@ class _Inbox:
         while not self._items:
             if self.ended is not None:
                 raise type(self.ended)(self.ended.message, **self.ended.details)
-            self._arrived.clear()
-            await self._arrived.wait()
+            await self.wait_ready()
         return self._items.popleft()
 
     def deliver(self, delivery: Delivery) -> None:
