@@ -4,8 +4,8 @@ Rule: a name is bound exactly while its resource has something to remember (a ho
 with its first use and drops it with its last, so names made from task arguments don't pile up.  A name that is bound again never
 repeats a token, because tokens are log indexes.
 
-Before a resource changes, the caller looks it up here with `find` or `get`.  So a running snapshot has written it first (see
-`snapshot`).
+Before a resource changes, the caller looks it up here with `find` or `get_for_update`.  So a running snapshot has written it first
+(see `snapshot`).
 
 The table is in shards, chosen by a checksum of the path.  A single dict of a million names would stop the node for 65 ms when it
 grows, and take 25 ms to list.  The checksum is the same in every process, unlike Python's hash of a string.
@@ -180,8 +180,8 @@ class Names:
             return failures.wrong_type(path, resource.kind)
         return resource
 
-    def get(self, path: str) -> Named:
-        """Return the resource at a bound path, to change it."""
+    def get_for_update(self, path: str) -> Named:
+        """Return the resource at a bound path.  Call this before each change, so that a running snapshot saves it first."""
         resource = self._shards[_cached_shard_and_size(path)[0]][path]
         if self.snapshot is not None:
             self.snapshot.before_change(path, resource)
@@ -214,7 +214,7 @@ class Names:
         return resource is not None and bool(resource.tokens)
 
     def will_change(self, name: str, resource: Named) -> None:
-        """Prepare a change of a resource that was not looked up with `find` or `get`."""
+        """Prepare a change of a resource that was not looked up with `find` or `get_for_update`."""
         if self.snapshot is not None:
             self.snapshot.before_change(name, resource)
 

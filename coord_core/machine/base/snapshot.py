@@ -5,7 +5,7 @@ to change before it was written, it is written first.  So each row has the state
 once would take too long as well, so that is done in parts too.  These rules make the snapshot correct, whatever is created or
 removed in the meantime:
 
-- A resource that changes was looked up with `Names.find` or `Names.get` in the same entry.  These call `before_change`.
+- A resource that changes was looked up with `Names.find` or `Names.get_for_update` in the same entry.  These call `before_change`.
 - Code that changes an attachment or its window, ends one, or finishes the cleanup of an ended one calls `before_attachment` first
   (`Machine._apply_client_request`, `Machine._before_change`, `CurrentEntry.reply`, `Revocations`, `SessionCleanup`).
 - Everything that was written has the snapshot's number.  Resources that were created later also get it (`Names.bind`), and later

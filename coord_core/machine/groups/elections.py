@@ -311,13 +311,13 @@ class Elections:
 
     def end_transfer(self, path: str) -> None:
         """Complete a transfer: the leader has not reported that it has stopped, but its lease has expired."""
-        election = self._names.get(path)
+        election = self._names.get_for_update(path)
         assert type(election) is Election, "a revocation that waits ends with its leadership"
         self._remove_ended_candidates(election)
         self._replace_leader(election)
 
     def _on_step_down_deadline(self, path: str) -> None:
-        election = self._names.get(path)  # The lookup lets a snapshot in progress save the election before it changes.
+        election = self._names.get_for_update(path)
         assert type(election) is Election, "the timer ends with the leadership"
         election.leaving = None
         self._due.append(path)
@@ -425,7 +425,8 @@ class Elections:
                 self._remove_candidate(election, candidacy)
 
     def _election_of(self, candidacy: Candidacy) -> Election:
-        election = self._names.get(candidacy.path)
+        """Return the election of a candidacy, for an update.  Call this before either of them changes."""
+        election = self._names.get_for_update(candidacy.path)
         assert type(election) is Election, "a candidate's election exists as long as the candidate"
         return election
 
@@ -449,7 +450,6 @@ class Elections:
         return True
 
     def _on_timeout(self, candidacy: Candidacy) -> None:
-        # This lookup lets a running snapshot write the election before it changes.
         election, attachment = self._election_of(candidacy), candidacy.attachment
         candidacy.timer = None
         if attachment.alive:

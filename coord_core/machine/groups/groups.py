@@ -309,11 +309,11 @@ class Groups:
     def _drop_if_empty(self, path: str, group: Group) -> None:
         if not group.members:
             self._remote_calls.group_ended(group.calls)
-            self._names.get(path)
+            self._names.get_for_update(path)
             self._names.drop(path)
 
     def _group_of(self, member: MemberState) -> Group:
-        group = self._names.get(member.path)
+        group = self._names.get_for_update(member.path)
         assert type(group) is Group, "a member's group exists as long as the member"
         return group
 
@@ -339,7 +339,7 @@ class Groups:
             self._abandon_call(path, call, attachment, answer)
 
     def _abandon_call(self, path: str, call: RemoteCall, attachment: Attachment, answer: Result) -> None:
-        group = self._names.get(path)
+        group = self._names.get_for_update(path)
         assert type(group) is Group, "a call ends with its group"
         if call.request:
             self._entry.reply(attachment, call.request, answer)
@@ -378,7 +378,7 @@ class Groups:
                 if call.is_call:
                     self._abandon_call(path, call, attachment, answer)
                 else:
-                    self._names.get(path)  # The lookup lets a snapshot in progress save the group before it changes.
+                    self._names.get_for_update(path)
                     self._remote_calls.stop_waiting(call, answer)
                 return True
         return False

@@ -277,7 +277,7 @@ class RemoteCalls:
         return some(self._submitted.get(attachment.id, {}), self._entry.work_left)
 
     def _on_due(self, path: str, call: RemoteCall) -> None:
-        self._names.get(path)  # The lookup lets a snapshot in progress save the group before it changes.
+        self._names.get_for_update(path)
         call.timer = None
         self._notify_member(path, call)
 

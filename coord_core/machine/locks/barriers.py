@@ -145,7 +145,7 @@ class Barriers(Claims[Barrier]):
 
     def _after_holders_or_waiters_left(self, gone: Sequence[Claim]) -> None:
         for path in dict.fromkeys(claim.path for claim in gone):
-            barrier = self._names.get(path)
+            barrier = self._names.get_for_update(path)
             assert isinstance(barrier, Barrier), "each path is handled once"
             self._drop_if_empty(barrier)
 

@@ -128,8 +128,8 @@ class Claims(ABC, Generic[R]):
         return self._names.of_type(self.named)
 
     def _resource_of(self, claim: Claim) -> R:
-        """Look up the resource of a claim, to change it."""
-        resource = self._names.get(claim.path)
+        """Return the resource of a claim, for an update.  Call this before either of them changes."""
+        resource = self._names.get_for_update(claim.path)
         assert isinstance(resource, self.named), "a resource exists as long as its claims"
         return resource
 
@@ -157,7 +157,7 @@ class Claims(ABC, Generic[R]):
         return None
 
     def _on_timeout(self, claim: Claim) -> None:
-        resource = self._resource_of(claim)  # The lookup lets a snapshot in progress save the resource before it changes.
+        resource = self._resource_of(claim)
         claim.timer = None
         self._handle_timeout(resource, claim)
 
@@ -216,7 +216,7 @@ class Claims(ABC, Generic[R]):
         if waiting is None or request not in waiting:
             return False
         claim = waiting[request]
-        resource = self._resource_of(claim)  # The lookup lets a snapshot in progress save the resource before it changes.
+        resource = self._resource_of(claim)
         self._set_timeout(claim, wait_ms or None)
         if not wait_ms:
             self._handle_timeout(resource, claim)

@@ -267,7 +267,7 @@ class Limiters(Claims[Limiter]):
             limiter.timer = self._timers.set(deadline_ms, partial(self._on_timer, path, limiter))
 
     def _on_timer(self, path: str, limiter: Limiter) -> None:
-        found = self._names.get(path)
+        found = self._names.get_for_update(path)
         assert found is limiter, "a limiter's timer ends with the limiter"
         limiter.timer = None
         self._refill_and_serve(path, limiter)
@@ -295,7 +295,7 @@ class Limiters(Claims[Limiter]):
 
     def _after_holders_or_waiters_left(self, gone: Sequence[Claim]) -> None:
         for path in dict.fromkeys(claim.path for claim in gone):
-            limiter = self._names.get(path)
+            limiter = self._names.get_for_update(path)
             assert isinstance(limiter, Limiter), "each path is handled once"
             self._refill_and_serve(path, limiter)
 

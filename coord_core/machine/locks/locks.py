@@ -288,7 +288,7 @@ class Locks(Claims[Lock]):
 
     def end_break(self, path: str) -> None:
         """Complete a break that waits: the holder has not released the lock, but its lease has expired."""
-        lock = self._names.get(path)
+        lock = self._names.get_for_update(path)
         assert type(lock) is Lock, "a revocation that waits ends with its hold"
         assert lock.holder is not None
         self._end_hold(lock, lock.holder, "broken", "delay", lock.holder.delay_ms)
@@ -362,7 +362,7 @@ class Locks(Claims[Lock]):
             self._streams.emit((Lock.kind, released.path), LockChanged(None, self._describe_closure(lock)))
 
     def _on_closure_end(self, path: str, closure: Closure) -> None:
-        self._names.get(path)  # The lookup lets a snapshot in progress save the lock before it changes.
+        self._names.get_for_update(path)
         closure.timer = None
         self._due.append((path, closure))
         self._entry.has_more = True

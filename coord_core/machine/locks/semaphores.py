@@ -308,7 +308,7 @@ class Semaphores(Claims[Semaphore]):
             semaphore.timer = self._timers.set(self._entry.time_ms + SLICE_EVERY_MS, partial(self._resume_serving, path, semaphore))
 
     def _resume_serving(self, path: str, semaphore: Semaphore) -> None:
-        self._names.get(path)  # The lookup lets a snapshot in progress save the semaphore before it changes.
+        self._names.get_for_update(path)
         semaphore.timer = None
         self._serve_waiters(path, semaphore)
 
@@ -344,7 +344,7 @@ class Semaphores(Claims[Semaphore]):
 
     def _after_holders_or_waiters_left(self, gone: Sequence[Claim]) -> None:
         for path in dict.fromkeys(claim.path for claim in gone):
-            semaphore = self._names.get(path)
+            semaphore = self._names.get_for_update(path)
             assert isinstance(semaphore, Semaphore), "each path is handled once"
             self._serve_waiters(path, semaphore)
 

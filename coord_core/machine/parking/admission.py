@@ -351,7 +351,7 @@ class Admission:
             return lot or Rechecked("")
         for count, (key,) in enumerate(list(islice(lot.keys.since((f"{operation.after}\0",)), KEYS_RECHECKED_MAX)), 1):
             if isinstance(queue := lot.queues[key], JobQueue):
-                self._tables.look_up(queue)
+                self._tables.lot_for_update(queue)
                 queue.doubted = self._entry.index
                 self._scheduler.advance(queue, probes=True)
             if count == KEYS_RECHECKED_MAX or self._entry.work_left <= 0:

@@ -185,7 +185,7 @@ class Parking:
             refusal = self.tables.check_capacity(lot, max(0, size_of(operation.id, operation.message) - piece.size), pieces=0)
             if refusal is not None:
                 return refusal
-            self._names.get(queue.name)
+            self._names.get_for_update(queue.name)
             self.tables.release_message(lot, piece)
             self.tables.store_message(lot, piece, operation.message)
             self._cancel_timer(piece)
@@ -239,7 +239,7 @@ class Parking:
 
     def remove(self, lot: Lot, queue: KeyQueue, piece: Piece) -> None:
         """Remove a piece or a job for good.  Call `go_on` afterwards."""
-        self._names.get(queue.name)
+        self._names.get_for_update(queue.name)
         if isinstance(piece, Job):
             self.scheduler.remove(piece)
         else:
@@ -260,7 +260,7 @@ class Parking:
         queue = None if lot is None else lot.queues.get(operation.key)
         if lot is None or queue is None:
             return CalledNext(0, 0)
-        self._names.get(queue.name)
+        self._names.get_for_update(queue.name)
         missing, before = [piece for piece in queue.called.values() if piece.committed], lot.end
         if isinstance(queue, JobQueue):
             missing = sorted(missing, key=attrgetter("delivery"))[:TURNS_ENDED_MAX]
@@ -322,7 +322,7 @@ class Parking:
 
     def _commit_delivery(self, lot: Lot, offset: int) -> KeyQueue:
         queue, piece = lot.deliveries.pop(offset)
-        self._names.get(queue.name)
+        self._names.get_for_update(queue.name)
         self.tables.release_message(lot, piece)
         if isinstance(piece, Job):
             self.scheduler.committed(piece)
@@ -346,7 +346,7 @@ class Parking:
                 # beyond the limit are delivered later, because the lock is checked again when the delivered messages are removed.
                 limit = max(1, self._entry.work_left // 2) if self._entry.version >= VERSION_SLICED else None
                 for queue in affected_queues(self._names.look_up(lock), waiting_queues, grants, limit):
-                    lot = self.tables.look_up(queue)
+                    lot = self.tables.lot_for_update(queue)
                     self._count_grants(queue, grants)
                     self._deliver_or_drop(lot, queue)
                 self.scheduler.serve(lock)
@@ -387,13 +387,13 @@ class Parking:
         self.tables.drop_if_empty(queue.path, lot)
 
     def _on_grace_end(self, queue: KeyQueue, piece: Piece) -> None:
-        lot = self.tables.look_up(queue)
+        lot = self.tables.lot_for_update(queue)
         piece.timer = None
         self._forget_message(queue, piece)
         self._deliver_or_drop(lot, queue)
 
     def _on_wait_timeout(self, queue: KeyQueue, piece: Piece) -> None:
-        lot = self.tables.look_up(queue)
+        lot = self.tables.lot_for_update(queue)
         piece.timer = None
         del queue.waiting[queue.ahead_of(piece)]
         piece.expired = True
@@ -468,7 +468,7 @@ class Parking:
         return False
 
     def _end_claim(self, claim: ConsumerClaim) -> None:
-        lot = self._names.get(claim.path)
+        lot = self._names.get_for_update(claim.path)
         assert type(lot) is Lot, "a claim's lot exists as long as the claim"
         self._consumer_groups.end(lot, claim)
         self.tables.drop_if_empty(claim.path, lot)

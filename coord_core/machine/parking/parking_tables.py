@@ -1,6 +1,6 @@
 """The tables of parking lots: creates, counts and removes lots, key queues and messages.  `parking` has the rules.
 
-Rule: the caller looks up a key queue and its lot just before it changes them (`look_up`, `get_or_create`): see `names`.
+Rule: the caller looks up a key queue and its lot just before it changes them (`lot_for_update`, `get_or_create`): see `names`.
 """
 
 from coord_core.machine.base import failures
@@ -46,7 +46,7 @@ class ParkingTables:
                 return made
             lot = made
         if queue is not None:
-            self._names.get(queue.name)
+            self._names.get_for_update(queue.name)
             return lot, queue
         queue = KeyQueue(operation.path, operation.key, operation.gate, operation.permits)
         failure = self._names.bind(queue.name, queue)
@@ -144,11 +144,11 @@ class ParkingTables:
         """Return the queues of the same lot that wait for the same lock."""
         return self.by_lock[queue.lock_path][queue.path]
 
-    def look_up(self, queue: KeyQueue) -> Lot:
-        """Look up a key queue and its lot before changing them."""
-        lot = self._names.get(queue.path)
+    def lot_for_update(self, queue: KeyQueue) -> Lot:
+        """Prepare a change of a key queue and its lot, and return the lot."""
+        lot = self._names.get_for_update(queue.path)
         assert type(lot) is Lot, "a key queue's lot exists as long as the queue"
-        self._names.get(queue.name)
+        self._names.get_for_update(queue.name)
         return lot
 
     def restored(self, path: str) -> Lot:

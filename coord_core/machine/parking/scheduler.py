@@ -94,7 +94,7 @@ class Scheduler(WithoutHolders):
     def add(self, job: Job, message: bytes, wait_ms: int | None) -> None:
         """Park a job.  The caller has checked the limits."""
         queue = job.queue
-        self._tables.store_message(self._tables.look_up(queue), job, message)
+        self._tables.store_message(self._tables.lot_for_update(queue), job, message)
         self._names.add(job.name, job)
         self.needs_bytes += job.needs_bytes
         queue.pieces[job.id], queue.lock_path = job, job.terms.needs[0].path
@@ -104,7 +104,7 @@ class Scheduler(WithoutHolders):
 
     def remove(self, job: Job) -> None:
         """Remove a job in any state, with its message.  Call `advance` afterwards."""
-        queue, lot = job.queue, self._tables.look_up(job.queue)
+        queue, lot = job.queue, self._tables.lot_for_update(job.queue)
         self._entry.effects.work += _work_of(job)
         self._end_claims(job)
         self._set_late(job, is_late=False)
@@ -135,7 +135,7 @@ class Scheduler(WithoutHolders):
             if job is not None:
                 self._join_first_line(job)
         if not queue.pieces:
-            self._tables.remove_queue(self._tables.look_up(queue), queue)
+            self._tables.remove_queue(self._tables.lot_for_update(queue), queue)
 
     def drop(self, job: Job) -> None:
         """Remove a job that will not start, and go on with its queue."""
@@ -183,7 +183,7 @@ class Scheduler(WithoutHolders):
     def granted_for(self, done: str) -> None:
         """`AcquireFor` has granted a lock for the job with this mark.  That ends its turn."""
         for job in nsmallest(TURNS_ENDED_MAX, self._by_done.get(done, ()), key=attrgetter("number")):
-            lot = self._tables.look_up(job.queue)
+            lot = self._tables.lot_for_update(job.queue)
             self.came_back(job)
             self.drop(job)
             self._tables.drop_if_empty(job.queue.path, lot)
@@ -202,7 +202,7 @@ class Scheduler(WithoutHolders):
         return count
 
     def _expire(self, job: Job) -> None:
-        lot = self._tables.look_up(job.queue)
+        lot = self._tables.lot_for_update(job.queue)
         self._names.will_change(job.name, job)
         self._stop_waiting(job)
         job.expired = True
@@ -229,7 +229,7 @@ class Scheduler(WithoutHolders):
         job.timer = self._cancel(job.timer)
 
     def _on_timer(self, job: Job) -> None:
-        lot = self._tables.look_up(job.queue)
+        lot = self._tables.lot_for_update(job.queue)
         self._names.will_change(job.name, job)
         self._timers.count_as(_work_of(job))
         job.timer = None
@@ -501,7 +501,7 @@ class Scheduler(WithoutHolders):
         self._entry.effects.work += _work_of(job)
         self._stop_waiting(job)
         self._add_called(job)
-        self._tables.deliver(self._tables.look_up(queue), queue, job)
+        self._tables.deliver(self._tables.lot_for_update(queue), queue, job)
         progress.called_ms, progress.is_probe = now_ms, is_probe
         if not is_probe:
             self._claim_for_turn(job)

@@ -388,7 +388,7 @@ class Topics:
 
     def _on_retention_timer(self, path: str, topic: Topic) -> None:
         """Delete the oldest segment if it is too old.  It may have got younger records in the meantime."""
-        found = self._names.get(path)
+        found = self._names.get_for_update(path)
         assert found is topic, "a topic's timer ends with the topic"
         topic.timer = None
         self._trim_old_records(topic)
@@ -424,7 +424,7 @@ class Topics:
         return False
 
     def _topic_at(self, path: str) -> Topic:
-        topic = self._names.get(path)
+        topic = self._names.get_for_update(path)
         assert type(topic) is Topic, "a claim ends with its topic"
         return topic
 

@@ -142,14 +142,14 @@ class PublishedOnce(WithoutHolders):
     def forget(self, path: str) -> None:
         """Forget a message that `find` has found."""
         key, name = _hash_and_bucket(path)
-        bucket = self._names.get(name)
+        bucket = self._names.get_for_update(name)
         assert isinstance(bucket, Bucket)
         number = bucket.number_of(key)
         assert number is not None, "it was found in this entry"
         self._remove_ids(name, bucket, number, number + 1)
 
     def _on_expiry(self, name: str, bucket: Bucket) -> None:
-        self._names.get(name)  # The lookup lets a snapshot in progress save the resource before it changes.
+        self._names.get_for_update(name)
         bucket.timer = None
         self._remove_ids(name, bucket, 0, bucket.ends_by(self._entry.time_ms))
 

@@ -170,7 +170,7 @@ class Values(WithoutHolders):
         return ValueWritten(value.version)
 
     def _on_expiry(self, path: str, value: Value) -> None:
-        found = self._names.get(path)
+        found = self._names.get_for_update(path)
         assert found is value, "a value's timer ends with the value"
         value.timer = None
         self._remove_value(path, value)
