@@ -60,12 +60,12 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
     #: It claims this many of its needs, from the first on.  Even jobs that have a turn respect a firm claim.
     claims: int = 0
     is_firm: bool = False
-    #: When it got its last turn, and whether that was a turn without room.
+    #: When it got its last turn, and whether that was a turn without free capacity.
     called_ms: int = 0
     is_probe: bool = False
     #: Whether its claim has expired, and it has not come back yet.
     is_late: bool = False
-    #: How often it has come back without finding room, and how long its last trip took.
+    #: How often it has come back without finding capacity, and how long its last trip took.
     misses: int = 0
     trip_ms: int = 0
     #: Whether its turns take their route's lane for rates.

@@ -45,7 +45,7 @@ _rank = attrgetter("progress.rank")
 
 
 class Line:
-    """The jobs of one route that wait for a room."""
+    """The jobs of one route that wait in a room."""
 
     __slots__ = ("groups", "places")
 
@@ -106,7 +106,7 @@ class Room(Named):
         self.paused_until_ms = self.kept_until_ms = 0
         #: For a route: the number of late turns, and the length of its pauses.  0: it is not slow.
         self.late = self.backoff_ms = 0
-        #: Fires when the first job may have room, or the room can be removed.
+        #: Fires when the first job may find capacity, or the room can be removed.
         self.timer: Timer | None = None
 
     @property
@@ -306,7 +306,7 @@ class Rooms(WithoutHolders):
         """A slow route takes none during its pause, and then one at a time."""
         return not self.is_slow(route) or not (self.paused_ms(route) or self.is_claimed(route))
 
-    # --- how much room there is --------------------------------------------------------------------------------------------------
+    # --- how much capacity there is ----------------------------------------------------------------------------------------------
 
     def free(self, need: Need) -> int:
         """Return how much of a lock or a semaphore a request could take now, whatever jobs claim."""

@@ -1,9 +1,12 @@
-"""Decides which parked job gets the next turn.  ADR 95 has the rules and their reasons; `admission` starts and parks jobs.
+"""Decides which parked job gets the next turn.  `admission` starts and parks jobs.
+
+This package's `__init__.py` explains the terms.  ADR 95 has an example, and the reasons for the rules.
 
 After each entry, this holds, unless the entry has reached its limit of work and a timer continues:
 
 - The next job of each queue waits in exactly one line.
-- The first job of a room is kept back by that room.  A stalled job's route takes no turns, or it waits for an earlier turn.
+- The first job in a path's line is blocked by that path, and not only by another one.
+- A stalled job's route takes no turns, or it waits for an earlier turn.
 - One job claims each contest in whose line others wait.  It waits for one of the contested needs.
 
 A job that was delivered is in one of these states:
@@ -59,7 +62,7 @@ _decode_queues = msgspec.msgpack.Decoder(list[JobQueueRow]).decode
 class Obstacle(NamedTuple):
     """What keeps a job back."""
 
-    #: The room to wait for.
+    #: The room in whose line the job must wait.
     path: str
     #: The index of the need.  None: a pause, a contest, or pieces that were parked earlier.
     need: int | None = None
@@ -124,11 +127,11 @@ class Scheduler(WithoutHolders):
     def advance(self, queue: JobQueue, *, probes: bool = False) -> None:
         """Let the next job of a queue that has changed wait in a line, or remove the queue if it is empty.
 
-        `probes`: give that job a turn without room if its needs are in doubt.
+        `probes`: deliver that job even without free capacity, if a deploy may have changed its needs.
         """
         job = queue.next_job()
         if probes and job is not None and job.number < queue.doubted:
-            self._call(job, is_probe=True)
+            self._give_turn(job, is_probe=True)
         elif job is not queue.first:
             if queue.first is not None:
                 self._leave_line(queue.first)
@@ -289,7 +292,7 @@ class Scheduler(WithoutHolders):
                 self._end_claims(job)
                 self._rooms.stall(job)
             elif (obstacle := self._find_obstacle(job)) is None:
-                self._call_in_order(job)
+                self._give_turn_in_order(job)
             elif obstacle.path != path:
                 self._move_in_order(job, obstacle)
             else:
@@ -331,15 +334,15 @@ class Scheduler(WithoutHolders):
         return first is not None and first.progress.place < job.progress.place
 
     def _ms_until_turn(self, job: Job, index: int) -> int | None:
-        """Return in how long a need of a job has room for its turn, as `wait_ms` does."""
+        """Return in how long a need of a job has capacity for its turn, as `wait_ms` does."""
         need = job.terms.needs[index]
         own = need.amount if index < job.progress.claims else 0
         return self.wait_ms(need, own=own, ahead_ms=CALL_AHEAD_MS, arrives_later=self._rooms.has_delayed_turns(job.route))
 
     def wait_ms(self, need: Need, *, own: int = 0, ahead_ms: int = 0, arrives_later: bool = False) -> int | None:
-        """Return in how long a need has room that no other job claims.  0: it has.  None: only when something is released.
+        """Return in how long a need has capacity that no other job claims.  0: it has.  None: only when something is released.
 
-        `own`: the amount that the job itself claims.  `ahead_ms`: a rate has room this much earlier.
+        `own`: the amount that the job itself claims.  `ahead_ms`: a rate has capacity this much earlier.
         `arrives_later`: the job needs seconds to reach a worker, so only the pace of a rate counts, and not its bucket.
         """
         room = self._rooms.by_path.get(need.path)
@@ -387,7 +390,10 @@ class Scheduler(WithoutHolders):
             self._rooms.join_line(obstacle.path, job)
 
     def _compete(self, job: Job, awaited: int) -> None:
-        """Only one job of a contest waits for a need.  If it has moved often and is the first there, it collects."""
+        """Only one job of a contest waits for a need.
+
+        After `MOVES_MAX` moves, the first job in the line claims its earlier needs while it waits.
+        """
         progress, contest = job.progress, contest_path(job)
         if contest != progress.contest and self._rooms.is_claimed(contest):
             progress.moves = 0
@@ -412,13 +418,13 @@ class Scheduler(WithoutHolders):
 
     # --- the order at a lock -----------------------------------------------------------------------------------------------------
 
-    def _call_in_order(self, job: Job) -> None:
-        """Give a turn to a job that has room, or in its place to an earlier job that needs the same lock."""
+    def _give_turn_in_order(self, job: Job) -> None:
+        """Give a turn to a job whose needs have capacity, or in its place to an earlier job that needs the same lock."""
         if self._entry.version >= VERSION_LOCK_ORDER:
             self._end_claims(job)  # An earlier job may use what this one has collected.
         earlier = self._earlier_than(job, job.terms.needs)
         if earlier is None:
-            self._call(job, is_probe=False)
+            self._give_turn(job, is_probe=False)
         else:
             self._give_way(job, earlier)
 
@@ -435,7 +441,7 @@ class Scheduler(WithoutHolders):
         self._end_claims(job)
         waits_at_lock = job.progress.room == earlier.lock
         if earlier.job.delivery is None:
-            self._call(earlier.job, is_probe=False)
+            self._give_turn(earlier.job, is_probe=False)
             if not (waits_at_lock and earlier.is_without_group):
                 self._lose_place(job)  # Otherwise its group would get one turn after the other.
         elif waits_at_lock:
@@ -478,9 +484,9 @@ class Scheduler(WithoutHolders):
             return has_same_route
         if not has_same_route and not self._rooms.takes_turns(earlier.route):
             return False
-        return self._has_room(earlier, first_at={need.path for need in needs})
+        return self._has_capacity(earlier, first_at={need.path for need in needs})
 
-    def _has_room(self, job: Job, *, first_at: set[str]) -> bool:
+    def _has_capacity(self, job: Job, *, first_at: set[str]) -> bool:
         """Whether a job could get its turn if it were the first in these lines."""
         needs = job.terms.needs
         if self._rooms.find_pause(needs) or self._tables.has_pieces_for(job.queue.path, needs[0].path):
@@ -494,7 +500,7 @@ class Scheduler(WithoutHolders):
 
     # --- turns and claims --------------------------------------------------------------------------------------------------------
 
-    def _call(self, job: Job, *, is_probe: bool) -> None:
+    def _give_turn(self, job: Job, *, is_probe: bool) -> None:
         """Give the next job of a queue its turn."""
         queue, progress, now_ms = job.queue, job.progress, self._entry.time_ms
         self._names.will_change(job.name, job)
