@@ -172,7 +172,7 @@ class Connector:
         connection.transport.write(MAGIC)
         tokens = self._resolver.tokens()
         self._sent_token = next((token for token in tokens if token not in self._refused), tokens[0])
-        self.session.show(self._sent_token)
+        self.session.set_token(self._sent_token)
         self.session.connected(connection.address, clock_ms())
         self.flush()
 

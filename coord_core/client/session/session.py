@@ -437,7 +437,7 @@ class ClientSession:
         """Whether the client looks for a leader."""
         return self._link.is_limited
 
-    def show(self, token: Token) -> None:
+    def set_token(self, token: Token) -> None:
         """Send this access token to the nodes from the next Hello on."""
         self._link.token = token
 
@@ -502,33 +502,7 @@ class ClientSession:
         if self.lease_deadline_ms is not None and now_ms >= self.lease_deadline_ms and not self.config.attached:
             self._on_lease_expired()
         if type(message) is Reply:
-            request, result = self._in_flight.pop(message.seq, None), message.result
-            if request is None:
-                return
-            if type(result) is Failed:
-                self._on_request_failed(request, result)
-            elif request.kind is CALL:
-                if type(result) in _GRANT_TYPES and not request.withdrawn:
-                    key: GrantKey = request.body.path, result.token  # type: ignore[union-attr, assignment]
-                    self._held[key] = request.caller
-                    if self._revocations.latest:
-                        self._revocations.check(key, self._held)
-                elif type(result) is AllGranted and not request.withdrawn:
-                    for path in request.body.held_paths:  # type: ignore[union-attr]
-                        self._held[path, result.token] = request.caller
-                        if self._revocations.latest:
-                            self._revocations.check((path, result.token), self._held)
-                elif type(result) is Entered and not request.withdrawn:
-                    self._revocations.candidates[result.candidate] = request.body.path  # type: ignore[union-attr]
-                self._calls.answered(request, result)
-                self._refused_in_a_row = 0
-            elif request.kind is Kind.OPEN:
-                self._on_session_opened(request, result)
-            elif request.kind is Kind.CLOSE:
-                self._old_sessions.closed(request)
-            elif request.kind is Kind.COMMAND:
-                self._link.route.arrived()
-                self._calls.answered(request, result)
+            self._on_reply(message)
         elif type(message) is Told:
             self._on_query_response(message)
         elif isinstance(message, Records | Resync | NotSubscribed):
@@ -572,6 +546,43 @@ class ClientSession:
         return bool(self._in_flight or self._subscriptions.followed), holds
 
     # --- responses ----------------------------------------------------------------------------------------------------------------
+
+    def _on_reply(self, message: Reply) -> None:
+        request = self._in_flight.pop(message.seq, None)
+        if request is None:
+            return
+        result = message.result
+        if type(result) is Failed:
+            self._on_request_failed(request, result)
+        elif request.kind is CALL:
+            if not request.withdrawn:
+                self._record_grants(request, result)
+            self._calls.answered(request, result)
+            self._refused_in_a_row = 0
+        elif request.kind is Kind.OPEN:
+            self._on_session_opened(request, result)
+        elif request.kind is Kind.CLOSE:
+            self._old_sessions.closed(request)
+        elif request.kind is Kind.COMMAND:
+            self._link.route.arrived()
+            self._calls.answered(request, result)
+
+    def _record_grants(self, request: Request, result: Result) -> None:
+        """Remember the grants or the candidacy that a call has got, if any."""
+        if type(result) in _GRANT_TYPES:
+            key: GrantKey = request.body.path, result.token  # type: ignore[union-attr, assignment]
+            self._hold(key, request)
+        elif type(result) is AllGranted:
+            for path in request.body.held_paths:  # type: ignore[union-attr]
+                self._hold((path, result.token), request)
+        elif type(result) is Entered:
+            self._revocations.candidates[result.candidate] = request.body.path  # type: ignore[union-attr]
+
+    def _hold(self, key: GrantKey, request: Request) -> None:
+        """Record a grant.  Its revocation can have arrived before it."""
+        self._held[key] = request.caller
+        if self._revocations.latest:
+            self._revocations.check(key, self._held)
 
     def _on_query_response(self, message: Told) -> None:
         request, answer = self._in_flight.pop(message.seq, None), message.answer

@@ -789,7 +789,7 @@ def test_session_outlives_the_refusal_of_its_access_token() -> None:
         script.dial()
         script.deliver(Refused("AuthenticationFailed", "the token was refused"))
     assert write not in script.outcomes
-    script.session.show(Token("new", "/etc/coord/token"))
+    script.session.set_token(Token("new", "/etc/coord/token"))
     probe = script.connect()[0]
     assert script.hello is not None
     assert script.hello.token == "new"
@@ -813,7 +813,7 @@ def test_client_without_a_session_tries_its_next_access_token_before_failing() -
     call = script.session.ask(LockInfo("/lock"), script.now_ms)
     script.deliver(Refused("AuthenticationFailed", "the token was removed from the cluster"))
     assert call not in script.outcomes
-    script.session.show(Token("new", "/t"))
+    script.session.set_token(Token("new", "/t"))
     assert len(script.connect()) == 2
 
 
