@@ -25,7 +25,16 @@ jobs:
         with:
           fetch-depth: 0 # the tests of upgrades take earlier releases from the history
           persist-credentials: false
+      - name: Check out the scenarios of etcd/raft
+        uses: actions/checkout@v4
+        with:
+          repository: etcd-io/raft
+          ref: cdfbeed3149e6dd1c7881853d8ed5993ffcd6be2
+          path: build/etcd-raft # git, lint and the tests of the docs ignore build/
+          persist-credentials: false
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
       - run: .ci/run
+        env:
+          TEST_ETCD_RAFT: ${{ github.workspace }}/build/etcd-raft

@@ -15,7 +15,8 @@ def main(arguments: list[str]) -> int:
         print(outcome, flush=True)
         outcomes.append(outcome)
     if not outcomes:
-        print(f"no scenarios (quorum/, confchange/, interaction/) in {arguments[0]}", file=sys.stderr)
+        expected = "a checkout of etcd-io/raft, or a folder with quorum/, confchange/ or interaction/"
+        print(f"no scenarios in {arguments[0]}: name {expected}", file=sys.stderr)
         return 2
     return 1 if any(outcome.difference for outcome in outcomes) else 0
 

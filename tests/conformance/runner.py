@@ -4,7 +4,7 @@ Every file is treated alike: its folder determines its kind, and its text the re
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
@@ -24,6 +24,8 @@ class DirectiveRunner(Protocol):
 
 
 KINDS: dict[str, type[DirectiveRunner]] = {"quorum": QuorumRunner, "confchange": ConfChangeRunner, "interaction": InteractionRunner}
+#: Where a checkout of etcd-io/raft has the scenarios of each kind.
+_CHECKOUT_FOLDERS = {"quorum": "quorum/testdata", "confchange": "confchange/testdata", "interaction": "testdata"}
 
 
 @dataclass(frozen=True)
@@ -84,8 +86,17 @@ def _run_directive(scene: DirectiveRunner, directive: Directive) -> str:
         return f"{where}: {type(error).__name__}: {error}"
 
 
+def find_scenarios(folder: Path, kind_name: str) -> list[Path]:
+    """Return the files of one kind.  `folder` is a checkout of etcd-io/raft, or has a subfolder with the name of the kind."""
+    subfolder = folder / _CHECKOUT_FOLDERS[kind_name]
+    if not subfolder.is_dir():
+        subfolder = folder / kind_name
+    return sorted(subfolder.glob("*.txt"))
+
+
 def run_folder(folder: Path) -> Iterator[Outcome]:
     """Run all scenarios below `folder`, by kind and name."""
     for kind_name, kind in KINDS.items():
-        for path in sorted((folder / kind_name).glob("*.txt")):
-            yield run_file(path, kind)
+        for path in find_scenarios(folder, kind_name):
+            outcome = run_file(path, kind)
+            yield replace(outcome, name=str(path.relative_to(folder)))

@@ -1,21 +1,29 @@
 """The core passes etcd/raft's scenarios and ours, and the runner detects differences."""
 
+import os
+import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.conformance.__main__ import main
 from tests.conformance.datadriven import Malformed, parse
-from tests.conformance.runner import KINDS, run_file, run_folder
+from tests.conformance.runner import KINDS, find_scenarios, run_file, run_folder
 
 HERE = Path(__file__).resolve().parent
 OWN = HERE / "own"
-#: Optional scenario data next to a checkout.  It is not part of this project.
-SHARED = HERE.parent.parent.parent / "shared" / "conformance" / "etcd-raft"
+#: The folder with etcd's scenarios, which are not part of this project.
+ETCD_RAFT = os.environ.get("TEST_ETCD_RAFT", "")
+#: .github/workflows/ci.yml and docs/evidence.md name the same commit.
+FETCH_COMMAND = (
+    "git clone https://github.com/etcd-io/raft build/etcd-raft"
+    " && git -C build/etcd-raft checkout cdfbeed3149e6dd1c7881853d8ed5993ffcd6be2"
+    " && export TEST_ETCD_RAFT=build/etcd-raft"
+)
 
 
 def _scenarios(folder: Path) -> list[Path]:
-    return [path for kind in KINDS for path in sorted((folder / kind).glob("*.txt"))]
+    return [path for kind in KINDS for path in find_scenarios(folder, kind)]
 
 
 @pytest.mark.parametrize("path", _scenarios(OWN), ids=lambda path: f"{path.parent.name}/{path.stem}")
@@ -24,12 +32,21 @@ def test_core_passes_our_own_scenarios(path: Path):
     assert run_file(path, KINDS[path.parent.name]).difference == ""
 
 
-@pytest.mark.skipif(not SHARED.is_dir(), reason=f"no scenario data of etcd/raft at {SHARED}")
+@pytest.mark.skipif(not ETCD_RAFT, reason=f"needs the scenarios of etcd/raft: run `{FETCH_COMMAND}`")
 def test_core_passes_the_scenarios_of_etcd_raft():
     """Quorum and membership arithmetic are compared exactly, and interactions by their visible behaviour."""
-    outcomes = list(run_folder(SHARED))
-    assert outcomes
-    assert [str(outcome) for outcome in outcomes if outcome.difference] == []
+    folder = Path(ETCD_RAFT).resolve()
+    for kind in KINDS:
+        if not find_scenarios(folder, kind):
+            pytest.fail(f"TEST_ETCD_RAFT names {folder}, which has no {kind} scenarios: run `{FETCH_COMMAND}`", pytrace=False)
+    assert [str(outcome) for outcome in run_folder(folder) if outcome.difference] == []
+
+
+def test_runner_reads_the_folders_of_a_checkout_of_etcd_raft(tmp_path: Path):
+    shutil.copytree(OWN / "quorum", tmp_path / "quorum/testdata")
+    shutil.copytree(OWN / "confchange", tmp_path / "confchange/testdata")
+    shutil.copytree(OWN / "interaction", tmp_path / "testdata")
+    assert [outcome.difference for outcome in run_folder(tmp_path)] == [""] * len(_scenarios(OWN))
 
 
 def test_runner_reports_the_first_difference_and_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
