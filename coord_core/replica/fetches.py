@@ -220,5 +220,5 @@ class Fetches:
         return True
 
     def _reply(self, origin: Origin, answer: TopicFetched | _ParkingAnswer | Failed) -> None:
-        self.replies.append((origin[0], Told(origin[1], answer)))
+        self.replies.append((origin.connection, Told(origin.seq, answer)))
         self._work.add(Fetches)

@@ -217,7 +217,7 @@ class LeaderState:
 
     def renew(self, renewal: Renewal, lease_ms: int) -> KeptAlive | Reply | None:
         """Renew a lease, unless a revocation prevents that.  Return the answer; None if none may be given now."""
-        seq, session = renewal.origin[1], renewal.session
+        seq, session = renewal.origin.seq, renewal.session
         view = self._get_session(session)
         if view is None:
             return Reply(seq, failures.session_expired(session))
@@ -234,7 +234,7 @@ class LeaderState:
             return KeptAlive(seq, 0, tuple(unknown))
         if self._leases.renew(session, lease_ms) is None:
             return Reply(seq, failures.session_expired(session))
-        self.heard(session, renewal.origin[0])
+        self.heard(session, renewal.origin.connection)
         self._record_renewal_in_timeline(view)
         return KeptAlive(seq, view.lease_ms, tuple(unknown))
 
@@ -291,7 +291,7 @@ class LeaderState:
             fetches.fetch_deliveries(item.origin, query, self._machine)
         else:
             answer = self.with_leases(query, self._machine.query(query, self.stamp_ms(now_ms)), lease_ms)
-            return [(item.origin[0], Told(item.origin[1], without_secrets(item.rights, answer)))]
+            return [(item.origin.connection, Told(item.origin.seq, without_secrets(item.rights, answer)))]
         return [fetches.replies.pop()] if len(fetches.replies) > before else []
 
     def with_leases(self, query: Query, answer: Answer, lease_ms: int) -> Answer:

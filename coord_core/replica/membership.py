@@ -228,7 +228,7 @@ class Membership:
         self._pending_change_origin = None
         self._handing_over = self._awaits_active_nodes = False
         self._led_ticks = self._proposed_version = 0
-        return [(origin[0], Redirect(origin[1], leader)) for origin in origins]
+        return [(origin.connection, Redirect(origin.seq, leader)) for origin in origins]
 
     # --- on a leader --------------------------------------------------------------------------------------------------------------
 
@@ -260,7 +260,7 @@ class Membership:
         while self._requests and self._may_start_change:
             answer = self._start_requested_change(self._requests[0])
             if answer is not None:
-                answers.append((self._requests.popleft().origin[0], answer))
+                answers.append((self._requests.popleft().origin.connection, answer))
         while self._joining and self._may_start_change:
             self._admit_node(next(iter(self._joining.values()))[0])
         if ticked and self._raft.configuration.learners and self._can_append_change:
@@ -280,7 +280,7 @@ class Membership:
 
     def _remove_member(self, origin: Origin, node_id: NodeId, *, force: bool) -> ServerMessage | None:
         if node_id not in everyone(self._raft.configuration):
-            return Reply(origin[1], Done())
+            return Reply(origin.seq, Done())
         if self._raft.configuration.voters == (node_id,):
             raise InvalidRequest(
                 f"{self._node_name(node_id)} is the only voter, and a cluster needs one; let another node join first"
@@ -319,7 +319,7 @@ class Membership:
         """Transfer leadership for a client, which is redirected to the new leader afterwards."""
         raft = self._raft
         if to == raft.node_id:
-            return Reply(origin[1], Done())
+            return Reply(origin.seq, Done())
         self.transfer(to or self._choose_successor())
         self._handing_over = True
         return None
@@ -490,11 +490,11 @@ def members_of(entry: Entry) -> tuple[Member, ...]:
 
 
 def _build_reply(origin: Origin, result: Done | Failed) -> tuple[int, ServerMessage]:
-    return origin[0], Reply(origin[1], result)
+    return origin.connection, Reply(origin.seq, result)
 
 
 def _error_reply(origin: Origin, code: str, message: str) -> Reply:
-    return Reply(origin[1], Failed(code, message, {}))
+    return Reply(origin.seq, Failed(code, message, {}))
 
 
 def _public_error_code(error: CoordError) -> str:

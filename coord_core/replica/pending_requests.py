@@ -3,18 +3,25 @@
 The key is (attachment, request).  So an answer finds the connection on which the client asked last.  Most commands are answered
 when they are applied, and never get here.
 
-An origin is (connection, seq).  If the connection has closed, the answer is dropped: the client asks again, and the machine has the
-answer.  So nothing must be cleaned up when a connection closes, and there are never more keys than unanswered commands.
+If the connection has closed, the answer is dropped: the client asks again, and the machine has the answer.  So nothing must be
+cleaned up when a connection closes, and there are never more keys than unanswered commands.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from coord_core.types import AttachmentId, RequestNumber
 
-Origin = tuple[int, int]
 
-#: The placeholder (connection, request number) of a command that no client waits for.  Compare it with `is`.
-NOBODY: Final[Origin] = (0, 0)
+class Origin(NamedTuple):
+    """Where a request came from, and so where its answer goes."""
+
+    connection: int
+    #: The number of the request on that connection.
+    seq: int
+
+
+#: The origin of a command that no client waits for.  Compare it with `is`.
+NOBODY: Final = Origin(0, 0)
 
 
 class PendingRequests:

@@ -102,8 +102,8 @@ class Proposals:
         except UnsupportedVersion as error:
             if self._raft.role is not RaftRole.LEADER:
                 # The leader may run a newer release that knows this command.
-                return Redirect(origin[1], self._membership.leader_address())
-            return Reply(origin[1], not_known(error, VERSION_MAX, self._membership.in_force))
+                return Redirect(origin.seq, self._membership.leader_address())
+            return Reply(origin.seq, not_known(error, VERSION_MAX, self._membership.in_force))
         except CoordError as error:
             return _error_reply(origin, error.code, error.message)
         kind: type = type(command)
@@ -114,7 +114,7 @@ class Proposals:
         if kind in _PUBLISH_OPERATIONS and (full := self._admission.full_topic(command, machine.topics)):
             return _error_reply(origin, "DiskFull", full)
         proposal = Proposal(origin, command, kind, raw, rights)
-        if is_ready and origin[1] <= RESENT_MAX and self._reattach_if_pending(proposal, machine):
+        if is_ready and origin.seq <= RESENT_MAX and self._reattach_if_pending(proposal, machine):
             return None
         queue = self._control if kind in CONTROL else self._commands
         if queue.put(proposal):
@@ -189,7 +189,7 @@ class Proposals:
             if queue.waiting:
                 self._work.add(Proposals)
             if taken and not self._append_proposals(stamp_ms, machine.version, taken):
-                effects.replies.extend((proposal.origin[0], _busy_reply(proposal.origin)) for proposal in taken)
+                effects.replies.extend((proposal.origin.connection, _busy_reply(proposal.origin)) for proposal in taken)
 
     def _limit_leases(self, proposals: list[Proposal]) -> None:
         """Write the lease limit into new sessions, so that later leaders keep it, and clients' leases are known after a loss of
@@ -252,7 +252,7 @@ class Proposals:
             if refused is None:
                 known.append(proposal)
             else:
-                effects.replies.append((proposal.origin[0], Reply(proposal.origin[1], refused)))
+                effects.replies.append((proposal.origin.connection, Reply(proposal.origin.seq, refused)))
         return known
 
     def _append_proposals(self, stamp_ms: int, version: int, proposals: list[Proposal]) -> bool:
@@ -321,9 +321,9 @@ def _drain_origins(queue: CommandQueue) -> list[Origin]:
 
 
 def _error_reply(origin: Origin, code: str, message: str) -> Reply:
-    return Reply(origin[1], Failed(code, message, {}))
+    return Reply(origin.seq, Failed(code, message, {}))
 
 
 def _busy_reply(origin: Origin) -> Reply:
     message = "too many commands are waiting for a majority or for the leader's disk; try again in a moment"
-    return Reply(origin[1], Failed("Busy", message, {"limit": "max_uncommitted_bytes"}))
+    return Reply(origin.seq, Failed("Busy", message, {"limit": "max_uncommitted_bytes"}))

@@ -112,9 +112,9 @@ class ConfirmedQueries:
         return self._count
 
     def add(self, item: QueryRead) -> None:
-        queue = self._by_connection.get(item.origin[0])
+        queue = self._by_connection.get(item.origin.connection)
         if queue is None:
-            queue = self._by_connection[item.origin[0]] = deque()
+            queue = self._by_connection[item.origin.connection] = deque()
         queue.append(item)
         self._count += 1
 

@@ -343,7 +343,7 @@ class Replica:
 
     def request(self, connection: int, message: Submit | KeepAlive | Ask | Administer, rights: Rights = FULL_RIGHTS) -> None:
         """A client's request arrived.  A later turn has the answer in `Effects.replies`.  `rights`: of the connection."""
-        origin = (connection, message.seq)
+        origin = Origin(connection, message.seq)
         self._connections.add(connection)
         if type(message) is Submit:
             if message.within:
@@ -362,7 +362,7 @@ class Replica:
         if self._raft.role is not RaftRole.LEADER:
             # Redirect instead of queueing: the client's rights are not checked here, and this node may be elected in the next loop
             # iteration.
-            self._answers.append((origin[0], Redirect(origin[1], self._membership.leader_address())))
+            self._answers.append((origin.connection, Redirect(origin.seq, self._membership.leader_address())))
             return
         if rights.stored_hash and (self._leader_state is None or self.machine.access.are_outdated(rights)):
             self._refuse_request(origin, "Unavailable", "the leader must check the access token again; try again in a moment")
@@ -372,7 +372,7 @@ class Replica:
         if not self._rights_check.administration(origin, rights, request, about):
             return
         if (refusal := self._membership.ask(origin, request)) is not None:
-            self._answers.append((origin[0], refusal))
+            self._answers.append((origin.connection, refusal))
 
     def _queue_read(self, item: Renewal | QueryRead) -> None:
         if not self._reads.add(item, can_wait=self._can_delay_keep_alive(item)):
@@ -922,15 +922,15 @@ class Replica:
             self._notifications.announce(origin, command, result, self.machine, lease_ms)
         else:
             if (type(result) is SessionOpened or type(result) is DetachedOpened) and self._leader_state is not None:
-                self._leader_state.heard(result.session, origin[0])
+                self._leader_state.heard(result.session, origin.connection)
                 if type(result) is DetachedOpened and self._leader_state.is_ending(result.session):
                     result = _SESSION_ENDING_ERROR
-            effects.replies.append((origin[0], Reply(origin[1], result)))
+            effects.replies.append((origin.connection, Reply(origin.seq, result)))
         if applied.effects is not None:
             for attachment, request, late in applied.effects.replies:
                 waiting = self._pending.pop(attachment, request)
                 if waiting is not None:
-                    effects.replies.append((waiting[0], Reply(waiting[1], late)))
+                    effects.replies.append((waiting.connection, Reply(waiting.seq, late)))
 
     def _become_ready(self, entry: Entry, now_ms: int, lease_ms: int, effects: Effects) -> None:
         if self._leader_state is None and self._has_caught_up():
@@ -986,13 +986,13 @@ class Replica:
         effects.replies.extend((connection, Redirect(seq, leader)) for connection, seq in self._proposals.drain_waiting())
         for item in self._reads.drain():
             if not isinstance(item, ExpiryCheck):
-                effects.replies.append((item.origin[0], Redirect(item.origin[1], leader)))
+                effects.replies.append((item.origin.connection, Redirect(item.origin.seq, leader)))
 
     def _role_term_and_leader(self) -> tuple[RaftRole, Term, NodeId]:
         return self._raft.role, self._raft.term, self._raft.leader_id
 
     def _refuse_request(self, origin: Origin, code: str, message: str) -> None:
-        self._answers.append((origin[0], Reply(origin[1], Failed(code, message, {}))))
+        self._answers.append((origin.connection, Reply(origin.seq, Failed(code, message, {}))))
 
 
 def _answers_in_a_turn(replies: Sequence[tuple[int, ServerMessage]]) -> int:

@@ -93,7 +93,7 @@ class RightsCheck:
             refused = None if rights.are_full else refusal(rights, request) or _check_session_of_call(rights, command, machine)
         else:
             request = command
-            refused = refusal(rights, request) or self._check_session(rights, command, proposal.origin[0], machine)
+            refused = refusal(rights, request) or self._check_session(rights, command, proposal.origin.connection, machine)
         if machine.access.are_outdated(rights):
             refused = _NOT_LEADER_ERROR
         if refused is not None:
@@ -101,15 +101,19 @@ class RightsCheck:
             return False
         if type(command) is Call:
             if type(request) in PRIVILEGED:
-                self._log_permission_used(proposal.origin[0], rights, request, _describe_subject(request), role_for(request))
+                self._log_permission_used(
+                    proposal.origin.connection, rights, request, _describe_subject(request), role_for(request)
+                )
             elif isinstance(request, ValueSet | ValueDelete) and request.path in _NODE_APPROVAL_PATHS:
-                self._log_permission_used(proposal.origin[0], rights, request, _describe_approval(request, machine), Role.ADMIN)
+                self._log_permission_used(
+                    proposal.origin.connection, rights, request, _describe_approval(request, machine), Role.ADMIN
+                )
         elif isinstance(command, AccessChange):
-            self._log_permission_used(proposal.origin[0], rights, command, _describe_subject(command), Role.ADMIN)
+            self._log_permission_used(proposal.origin.connection, rights, command, _describe_subject(command), Role.ADMIN)
             proposal.command = msgspec.structs.replace(command, sender=Sender(rights.name, rights.stored_hash, self._unix_ms()))
             proposal.raw = encode_command(proposal.command)
         elif type(command) in PRIVILEGED:
-            self._log_permission_used(proposal.origin[0], rights, command, "", role_for(command))
+            self._log_permission_used(proposal.origin.connection, rights, command, "", role_for(command))
         elif isinstance(command, OpenSession | OpenDetached) and rights.owns_sessions and machine.version >= VERSION_TOKEN_NAMES:
             proposal.command = msgspec.structs.replace(command, token_name=rights.name)
             proposal.raw = encode_command(proposal.command)
@@ -167,14 +171,14 @@ class RightsCheck:
         if (refused := refusal(rights, request)) is not None:
             self._refuse_request(origin, rights, request, refused)
             return False
-        self._log_permission_used(origin[0], rights, request, about, Role.ADMIN)
+        self._log_permission_used(origin.connection, rights, request, about, Role.ADMIN)
         return True
 
     # --- helpers ------------------------------------------------------------------------------------------------------------------
 
     def _redirect(self, origin: Origin) -> None:
         self._work.add(RightsCheck)
-        self._answers.append((origin[0], Redirect(origin[1], "")))
+        self._answers.append((origin.connection, Redirect(origin.seq, "")))
 
     def _refuse_request(self, origin: Origin, rights: Rights, request: Request | Renewal, refused: Failed) -> None:
         if refused is _NOT_LEADER_ERROR:

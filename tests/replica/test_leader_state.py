@@ -9,6 +9,7 @@ from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.protocol.results import DetachedOpened, Failed
 from coord_core.replica import leader_state as leader_state_module
 from coord_core.replica.leader_state import LeaderState
+from coord_core.replica.pending_requests import Origin
 from coord_core.replica.reads import ExpiryCheck, Reads, Renewal, WaitingRead
 from coord_core.replica.work import Work
 from coord_core.types import AttachmentId, LogIndex, SessionId, Term
@@ -42,7 +43,7 @@ def test_expiry_check_queued_before_a_renewal_does_not_expire_the_session():
     leading, reads = new_leader_state()
     leading.check_expiries(TTL_MS, TTL_MS)
     number = reads.begin()
-    assert leading.renew(Renewal((1, 1), SESSION, 1), TTL_MS) == KeptAlive(1, TTL_MS)
+    assert leading.renew(Renewal(Origin(1, 1), SESSION, 1), TTL_MS) == KeptAlive(1, TTL_MS)
     [check] = confirm_round(reads, number)
     assert isinstance(check, ExpiryCheck)
     assert not leading.still_due(check)
@@ -94,7 +95,7 @@ def test_process_that_takes_over_a_session_during_its_expiry_keeps_it_alive():
     assert leading.still_due(check)
     open_detached(machine, 2, b"b")
     leading.leased(session, TTL_MS)
-    assert leading.renew(Renewal((1, 1), session, 2), TTL_MS) == KeptAlive(1, TTL_MS)
+    assert leading.renew(Renewal(Origin(1, 1), session, 2), TTL_MS) == KeptAlive(1, TTL_MS)
     assert leading.own_commands(TTL_MS, 1) == [], "found dead before, proposed after"
 
 
@@ -107,7 +108,7 @@ def test_lease_is_not_renewed_for_a_previous_process_or_a_superseded_attempt():
     for generation, by in ((1, "process"), (2, "attempt")):
         if by == "attempt":
             open_detached(machine, 3, b"c", attempt=2)
-        refused = leading.renew(Renewal((1, 1), session, generation), 0).result
+        refused = leading.renew(Renewal(Origin(1, 1), session, generation), 0).result
         assert isinstance(refused, Failed)
         assert (refused.code, refused.details["by"]) == ("Superseded", by)
 
@@ -171,7 +172,7 @@ def test_new_leader_tracks_session_changes_while_it_is_still_starting_leases(
     leading, machine, reads = new_leader_with_sessions(monkeypatch)
     detached = open_detached(machine, 11, b"a")
     leading.leased(detached, 5_000)
-    assert leading.renew(Renewal((1, 1), SessionId(1), 1), 5_400) == KeptAlive(1, TTL_MS)
+    assert leading.renew(Renewal(Origin(1, 1), SessionId(1), 1), 5_400) == KeptAlive(1, TTL_MS)
     machine.apply(LogIndex(12), 0, CloseSession(SessionId(2)))
     leading.closed(SessionId(2))
     machine.apply(LogIndex(13), 0, OpenSession(TTL_MS, OWNER))

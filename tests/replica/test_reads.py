@@ -11,12 +11,13 @@ from coord_core.raft.config import RaftConfig
 from coord_core.raft.outbox import Persist
 from coord_core.replica import Effects, Replica, ReplicaConfig
 from coord_core.replica import reads as reads_module
+from coord_core.replica.pending_requests import Origin
 from coord_core.replica.reads import ExpiryCheck, QueryRead, Reads, Renewal, WaitingRead
 from coord_core.replica.work import Work
 from coord_core.types import LogIndex, NodeId, SessionId
 from tests.replica.harness import TICK_MS, Driver, restored
 
-FIRST, SECOND = QueryRead((1, 1), ValueGet("/a")), Renewal((1, 2), SessionId(5), 1)
+FIRST, SECOND = QueryRead(Origin(1, 1), ValueGet("/a")), Renewal(Origin(1, 2), SessionId(5), 1)
 
 
 def test_read_that_arrives_during_a_read_index_round_waits_for_the_next_round():
@@ -69,7 +70,7 @@ def test_confirmed_reads_are_served_over_several_loop_iterations_before_the_next
     """Sixty thousand keep-alives would delay votes and heartbeats."""
     monkeypatch.setattr(reads_module, "SERVED_PER_TURN", 3)
     reads = Reads(work := Work())
-    keep_alives = [Renewal((1, seq), SessionId(5), 1) for seq in range(4)]
+    keep_alives = [Renewal(Origin(1, seq), SessionId(5), 1) for seq in range(4)]
     items: list[WaitingRead] = [*keep_alives, FIRST]
     for item in items:
         reads.add(item)
@@ -92,8 +93,8 @@ def test_a_turn_answers_only_four_listings():
     """Each may search thousands of names, even if its answer is small."""
     queries, answered = Reads(work := Work()).queries, []
     for seq in range(5):
-        queries.add(QueryRead((1, seq), LockList()))
-    queries.serve(lambda item: answered.append(item.origin[1]) or [])
+        queries.add(QueryRead(Origin(1, seq), LockList()))
+    queries.serve(lambda item: answered.append(item.origin.seq) or [])
     assert answered == [0, 1, 2, 3]
     assert work.take(Reads)
 

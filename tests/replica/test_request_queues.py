@@ -6,13 +6,14 @@ from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import CloseAttachment, CloseSession, OpenSession
 from coord_core.protocol.locks import LockAcquire, LockRelease
 from coord_core.protocol.operations import Cancel
+from coord_core.replica.pending_requests import Origin
 from coord_core.replica.request_queues import CONTROL, CommandQueue, Proposal
 
 OWNER = Owner("host", 1)
 
 
 def proposal(size: int, seq: int = 1) -> Proposal:
-    return Proposal((1, seq), OpenSession(1_000, OWNER), OpenSession, b"x" * size)
+    return Proposal(Origin(1, seq), OpenSession(1_000, OWNER), OpenSession, b"x" * size)
 
 
 def test_queue_refuses_commands_over_its_count_limit():
@@ -33,8 +34,8 @@ def test_take_returns_one_command_even_if_it_exceeds_the_byte_limit():
     queue = CommandQueue(limit=10, bytes_max=1_000)
     queue.put(proposal(500, seq=1))
     queue.put(proposal(10, seq=2))
-    assert [p.origin[1] for p in queue.take(10, 100)] == [1]
-    assert [p.origin[1] for p in queue.take(10, 100)] == [2]
+    assert [p.origin.seq for p in queue.take(10, 100)] == [1]
+    assert [p.origin.seq for p in queue.take(10, 100)] == [2]
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from coord_core.protocol.locks import LockBreak
 from coord_core.protocol.messages import ATTACHED, CLIENT_FRAME_BYTES_MAX, KeptAlive
 from coord_core.protocol.revocations import EndRevocation
 from coord_core.replica.leader_state import LeaderState
+from coord_core.replica.pending_requests import Origin
 from coord_core.replica.reads import Reads, Renewal
 from coord_core.replica.work import Work
 from coord_core.wire.codec import encode
@@ -42,7 +43,7 @@ class Leader:
     def keep_alive(self, now_ms, acknowledged=0, process=None, is_old=False):
         sender, generation = process or self.keeper, ATTACHED if process else 1
         attachment = 0 if is_old else sender.attachment
-        renewal = Renewal((1, 1), sender.session, generation, attachment=attachment, acknowledged=acknowledged)
+        renewal = Renewal(Origin(1, 1), sender.session, generation, attachment=attachment, acknowledged=acknowledged)
         return self.state.renew(renewal, now_ms)
 
     def ended(self, now_ms):

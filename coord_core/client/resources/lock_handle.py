@@ -210,7 +210,7 @@ class HeldGrant(msgspec.Struct, eq=False):
     grant: AsyncGrant
     #: Full path of the value that records that the job is done, if the lock was acquired for a job.
     done_path: str | None
-    origin: callers.Origin
+    site: callers.CallSite
     #: Whether a `with` statement will release the grant.
     is_in_statement: bool = False
 
@@ -431,7 +431,7 @@ class AsyncLockHandle(Handle, ABC):
         return (
             held is not None
             and held.grant._is_held_even_while_closing()
-            and callers.is_same_job(held.origin, callers.origin_of(caller))
+            and callers.is_same_job(held.site, callers.call_site_of(caller))
         )
 
     def _grant_held_by(self, holder: Hashable) -> HeldGrant | None:
@@ -450,7 +450,7 @@ class AsyncLockHandle(Handle, ABC):
                 return only  # This fast path for the usual case avoids the cost of identifying the current task.
         others = chain(self._inherited_grants(), reversed(self._held.values()))
         own = self._acquired_by_this_task()
-        if own is not None and own.is_in_statement and type(own.holder) is tuple and own.origin[0] != callers.job_of(own.holder):
+        if own is not None and own.is_in_statement and type(own.holder) is tuple and own.site.job != callers.job_of(own.holder):
             own = None  # this grant belongs to a `with` statement of another job that the same pool thread ran
         return own or next((held for held in others if not held.is_in_statement), None)
 
@@ -462,19 +462,19 @@ class AsyncLockHandle(Handle, ABC):
         if self._held.client is not self._core:
             self._drop_former_grants()
         caller = callers.caller(driver.loop)
-        holder, origin = None if self._reentrant else caller, callers.origin_of(caller)
-        if (self._held or self._acquiring) and not self._can_acquire(holder, origin, operation):
+        holder, site = None if self._reentrant else caller, callers.call_site_of(caller)
+        if (self._held or self._acquiring) and not self._can_acquire(holder, site, operation):
             return None
         wanted, done_path = (operation, None) if job is None else self._request_for_job(operation, job)
         # Pass the job's key and not the task itself, so that the session does not keep an unreferenced task alive.
-        call, future = driver.submit(wanted, caller=origin[0])
+        call, future = driver.submit(wanted, caller=site.job)
         # Tasks that share a reentrant handle can acquire at the same time.
         key = call if self._reentrant else holder
         self._acquiring[key] = call
         try:
             grant = self._grant_of(await future, driver.session)
             if grant is not None:
-                held = HeldGrant(holder, callers.maker(holder), grant, done_path, origin)
+                held = HeldGrant(holder, callers.maker(holder), grant, done_path, site)
                 if self._held:
                     self._forget_lost_grants(held)
                 self._held.add(held)
@@ -677,7 +677,7 @@ class AsyncLockHandle(Handle, ABC):
                 raise
             logger.warning("releasing %s at the end of the `with` block: %s", self.path, failure)
 
-    def _can_acquire(self, holder: Hashable, origin: callers.Origin, operation: Acquiring) -> bool:
+    def _can_acquire(self, holder: Hashable, site: callers.CallSite, operation: Acquiring) -> bool:
         """Return whether `holder` can acquire something with this handle.
 
         False: it holds a lock already, and does not want to wait. Raises `InvalidRequest` if it would wait for itself.
@@ -688,11 +688,11 @@ class AsyncLockHandle(Handle, ABC):
         if held is None:
             return True
         is_held = held.grant._is_held_even_while_closing()
-        if not is_held and not (held.is_in_statement and held.origin[0] != origin[0]):
+        if not is_held and not (held.is_in_statement and held.site.job != site.job):
             self._forget_grant(held)
             self._release_if_broken(held.grant.token)
             return True
-        if holder is not None and not callers.is_same_job(held.origin, origin):
+        if holder is not None and not callers.is_same_job(held.site, site):
             self._held.detach(held)
             return True
         # This handle already holds the resource. A call that does not wait gets "busy", unless it wants only some permits of a

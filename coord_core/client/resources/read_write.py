@@ -189,9 +189,9 @@ class AsyncReadWriteHandle(AsyncLockHandle):
         # A pool thread runs many jobs.  A lock that it has acquired without a `with` statement may be released by another thread,
         # so waiting for that lock is no deadlock.
         has_many_jobs = bool(held) and isinstance(caller, tuple) and not callers.is_only_thread(caller)
-        origin = callers.origin_of(caller)
+        site = callers.call_site_of(caller)
         return any(
-            (self.writes or writes) and (not has_many_jobs or (it.is_in_statement and callers.is_same_job(it.origin, origin)))
+            (self.writes or writes) and (not has_many_jobs or (it.is_in_statement and callers.is_same_job(it.site, site)))
             for writes, it in held.values()
         )
 

@@ -7,7 +7,7 @@ import threading
 import weakref
 from asyncio import Task
 from collections.abc import Callable, Coroutine, Hashable, Iterator
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from coord_core.client.tricks import frames
 from coord_core.client.tricks.coroutines import CoroutineFunctions, mark_coroutine_function
@@ -16,8 +16,15 @@ from coord_core.system.greenlets import current_greenlet, patched_by
 
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, object]])
 
-#: Where a lock was acquired: the task or thread pool job, and its call stack at the time. See `is_same_job`.
-Origin: TypeAlias = tuple[Hashable, Stack | None]
+
+class CallSite(NamedTuple):
+    """Where a lock was acquired.  See `is_same_job`."""
+
+    #: The task, or the job of a thread pool: see `job_of`.
+    job: Hashable
+    #: Its call stack at the time.  None: no stack is needed to tell its jobs apart.
+    stack: Stack | None
+
 
 #: Caches the id of the current thread: the system call takes a microsecond.
 _thread_id_cache = threading.local()
@@ -183,16 +190,18 @@ def job_of(holder: Hashable) -> Hashable:
     return job if job[0] is not None and job[0] == holder else weak_key_of(holder)
 
 
-def origin_of(holder: Hashable) -> Origin:
-    """Return the job of the current `caller`, which acquires something."""
-    return job_of(holder), _caller_stack.get()
+def call_site_of(holder: Hashable) -> CallSite:
+    """Return the call site of the current `caller`, which acquires something."""
+    return CallSite(job_of(holder), _caller_stack.get())
 
 
-def is_same_job(earlier: Origin, present: Origin) -> bool:
+def is_same_job(earlier: CallSite, present: CallSite) -> bool:
     """Return whether a task or thread certainly is in the job in which it was earlier, so that it would wait for itself."""
-    if earlier[0] != present[0] or earlier[1] is None or present[1] is None:
-        return earlier[0] == present[0]
-    return frames.has_moved_on(earlier[1], present[1])
+    if earlier.job != present.job:
+        return False
+    if earlier.stack is None or present.stack is None:
+        return True
+    return frames.has_moved_on(earlier.stack, present.stack)
 
 
 class EarlierJob:

@@ -334,7 +334,7 @@ class Announcements:
             self._own.discard(wait.own)
         named = tuple(reversed(wait.missing))
         result: Result = msgspec.structs.replace(wait.result, audience=(), unacknowledged=named)  # type: ignore[assignment]
-        self._replies.append((wait.origin[0], Reply(wait.origin[1], result)))
+        self._replies.append((wait.origin.connection, Reply(wait.origin.seq, result)))
 
 
 def _joiners_waiting_for(wait: _AnnouncementWait, joining: set[SubscriptionId]) -> set[SubscriptionId]:

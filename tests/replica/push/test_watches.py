@@ -13,6 +13,7 @@ from coord_core.protocol.streams import Joined, Subscribe, Subscribed, Unsubscri
 from coord_core.protocol.unions import Call, Operation
 from coord_core.protocol.values import ValueSet, ValueState
 from coord_core.replica.config import PUSHED_RECORDS_MAX
+from coord_core.replica.pending_requests import Origin
 from coord_core.replica.push import announcements as announcements_module
 from coord_core.replica.push import watches as watches_module
 from coord_core.replica.push.announcements import Announcements
@@ -574,7 +575,7 @@ def test_group_join_from_a_listener_callback_does_not_deadlock_with_another_clie
     asked = [(1, joining, outer), (2, listening, inner)]
     for connection, process, result in asked if first == "the other's" else reversed(asked):
         from_listener = process is listening
-        announcements.announce((connection, 1), process.session, result, log.machine, 0, from_listener=from_listener)
+        announcements.announce(Origin(connection, 1), process.session, result, log.machine, 0, from_listener=from_listener)
     assert [connection for connection, _ in announcements.take_replies()] == [2]
     announcements.acknowledged([(subscription, outer.revision)])
     assert [connection for connection, _ in announcements.take_replies()] == [1]
@@ -589,7 +590,7 @@ def waiting_joins(announcements: Announcements, count: int) -> tuple[list[Joined
     for number in range(count):
         process = log.open()
         joins.append(process.join(announce_ms=30_000))
-        announcements.announce((number, 1), process.session, joins[-1], log.machine, 0)
+        announcements.announce(Origin(number, 1), process.session, joins[-1], log.machine, 0)
     return joins, listeners
 
 
@@ -654,7 +655,7 @@ def test_listener_is_reported_as_gone_while_its_ended_session_is_still_being_cle
     listener, joining = log.open(), log.open()
     subscription = listener.subscribe("group", "/g")
     listener.subscribe("group", "/other")
-    announcements.announce((1, 1), joining.session, joining.join(announce_ms=1_000), log.machine, 0)
+    announcements.announce(Origin(1, 1), joining.session, joining.join(announce_ms=1_000), log.machine, 0)
     assert announcements.take_replies() == []
     assert log.apply(CloseSession(listener.session)).unsubscribed == []
     announcements.expire(1_000)
