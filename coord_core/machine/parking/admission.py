@@ -141,7 +141,7 @@ class Admission:
             self._limiters.adjust(need.path, (need.permits, need.per_ms, need.limit))
 
     def _find_copy(self, operation: AcquireAll) -> Blocked | None:
-        """Return the answer if a copy of the job runs.  If that leaves no room, the job can wait for it as for any holder."""
+        """Return the answer if a copy of the job runs.  If that leaves no capacity, the job can wait for it as for any holder."""
         if operation.own_lock and self._names.look_up(operation.own_lock) is not None:
             return Blocked("copy", operation.own_lock, self._holder(operation.own_lock, None))
         if not (operation.checks_label and operation.needs and (first := operation.needs[0]).kind == PERMITS):
@@ -177,11 +177,11 @@ class Admission:
         if lot is not None and (behind := self._find_earlier_jobs(operation, lot, queue)) is not None:
             return behind
         for need in needs:
-            if not self._has_room_for_new_job(operation, need):
+            if not self._has_capacity_for_new_job(operation, need):
                 return _blocked_by(need)
         return self._find_earlier_job_of_lock(operation) or AllGranted(FencingToken(self._entry.index))
 
-    def _has_room_for_new_job(self, operation: AcquireAll, need: Need) -> bool:
+    def _has_capacity_for_new_job(self, operation: AcquireAll, need: Need) -> bool:
         room = self._rooms.by_path.get(need.path)
         if room is None:
             return need.kind != RATE or self._scheduler.wait_ms(need) == 0
@@ -259,7 +259,7 @@ class Admission:
             else:
                 acquire = _acquire_of(need, operation.owner)
                 granted = self._acquire[type(acquire)](attachment, _request_of_part(request, part), acquire)
-                assert not isinstance(granted, Failed | NotGranted | None), "it has room, and its path was checked"
+                assert not isinstance(granted, Failed | NotGranted | None), "it has capacity, and its path was checked"
         if operation.queued is not None:
             self._values.delete(ValueDelete(*operation.queued))
         return None
