@@ -1,4 +1,4 @@
-"""An upgrade from release 0.5.0, node by node and of the console, while operators transfer, kill and break.
+"""An upgrade from an older machine version, node by node and of the console, while operators transfer, kill and break.
 
 Clients of both releases and programs that use HTTP compete for four resources, and operators of both releases keep revoking them.
 The clients also hold resources that no operator touches.
@@ -19,10 +19,9 @@ from coord_core.machine import VERSION_MAX
 from coord_core.server.ports import reserve
 from tests.cluster.held_intervals import Belief, HttpHolder, conflicts, read_beliefs
 from tests.support.cluster.nodes import TIMEOUT_S, Nodes
-from tests.support.cluster.releases import ROOT, Release, released
+from tests.support.cluster.releases import OLDER_MACHINE_COMMIT, OLDER_MACHINE_VERSION, ROOT, Release, released
 from tests.support.waiting import until
 
-OLD_COMMIT, OLD_VERSION = "3e549549", 5
 NEW = Release(ROOT)
 #: For each lock or election: the kinds of client that compete for it (old release, new release, HTTP).
 CONTESTED = {
@@ -119,7 +118,7 @@ def running(old: Release, directory: Path) -> Iterator[tuple[Nodes, Drill]]:
 @pytest.mark.parametrize("console", ["first", "last"])
 def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path, console: str) -> None:
     """`console`: whether the console is upgraded before the nodes, or after them."""
-    old = released(OLD_COMMIT, tmp_path / "old", "integrations/celery")  # the console loads this plugin
+    old = released(OLDER_MACHINE_COMMIT, tmp_path / "old", "integrations/celery")  # the console loads this plugin
     with running(old, tmp_path) as (nodes, drill):
         drill.start_believer("old", old)
         drill.start_believer("new", NEW)
@@ -141,7 +140,7 @@ def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path
         drill.restart(second, NEW)
         drill.restart(last, old)
         drill.wait_for_a_round()
-        until(lambda: drill.versions() == {OLD_VERSION}, "the old version of the machine")
+        until(lambda: drill.versions() == {OLDER_MACHINE_VERSION}, "the old version of the machine")
 
         drill.restart(last, NEW)
         until(lambda: drill.versions() == {VERSION_MAX}, "the new version of the machine")
@@ -175,13 +174,13 @@ def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path
 @pytest.mark.slow
 def test_old_release_restores_the_snapshots_that_a_new_node_writes_before_the_version_is_raised(tmp_path: Path) -> None:
     """One old node gets a snapshot from a new leader, and another one finds it on its disk after a downgrade."""
-    old = released(OLD_COMMIT, tmp_path / "old")
+    old = released(OLDER_MACHINE_COMMIT, tmp_path / "old")
     flags = ("--snapshots.entries", "50", "--snapshots.trailing-entries", "5")
     with ExitStack() as stack, Nodes(3, tmp_path, flags=flags, network="proxy") as nodes:
         nodes.commands = {"n3": old.node()}
         nodes.start_all()
         drill = Drill(nodes, stack)
-        until(lambda: drill.versions() == {OLD_VERSION}, "the old version of the machine")
+        until(lambda: drill.versions() == {OLDER_MACHINE_VERSION}, "the old version of the machine")
         nodes.stop("n3")
         taker = stack.enter_context(Client(nodes.url(), detached=Detached("/job")))
         grant = taker.lock("/handed-off").acquire()

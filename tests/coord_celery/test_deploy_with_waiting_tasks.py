@@ -1,6 +1,6 @@
 """A rolling deploy from release 0.4.0, whose workers schedule waiting tasks themselves, while tasks wait.
 
-Workers of both releases exclude each other, and run each other's waiting tasks.
+Workers of both releases exclude each other, and run each other's waiting tasks.  One variant deploys from the previous release.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from coord_core.machine import VERSION_MAX
 from tests.coord_celery.earlier_release import environment_of
 from tests.coord_celery.processes import children_of
 from tests.support.cluster.nodes import Nodes
-from tests.support.cluster.releases import ROOT, released
+from tests.support.cluster.releases import PREVIOUS_RELEASE_COMMIT, ROOT, released
 from tests.support.dev_cluster import is_running, read_json_lines
 from tests.support.waiting import until
 
@@ -32,6 +32,7 @@ SINGLETONS = TASKS[:5]
 #: The tasks that share a lock or a limit, and how many of them may run at a time.
 LIMITS = {**{(name,): 1 for name in (*SINGLETONS, "push")}, ("fetch",): 2, ("pull", "push"): 2, ("ping",): 3}
 RATE = 4
+COMMITS = {"0.4.0": "15949e20", "previous": PREVIOUS_RELEASE_COMMIT}
 
 
 class Deploy:
@@ -124,18 +125,20 @@ class Deploy:
 
 @pytest.fixture
 def old(tmp_path):
-    return released("15949e20", tmp_path / "old", "integrations/celery")
+    return released(COMMITS["0.4.0"], tmp_path / "old", "integrations/celery")
 
 
 @pytest.mark.parametrize(
-    ("dispatcher", "runners", "broker_url"),
+    ("old_release", "dispatcher", "runners", "broker_url"),
     [
-        *((dispatcher, runners, "redis") for dispatcher in ("old", "new") for runners in ("old", "new", "old new")),
-        ("new", "old new", "rabbitmq"),
+        *(("0.4.0", dispatcher, runners, "redis") for dispatcher in ("old", "new") for runners in ("old", "new", "old new")),
+        ("0.4.0", "new", "old new", "rabbitmq"),
+        ("previous", "new", "old new", "redis"),
     ],
     indirect=["broker_url"],
 )
-def test_workers_run_the_waiting_tasks_of_both_releases(shop, old, dispatcher, runners):
+def test_workers_run_the_waiting_tasks_of_both_releases(shop, tmp_path, old_release, dispatcher, runners):
+    old = released(COMMITS[old_release], tmp_path / "old", "integrations/celery")
     deploy, runners = Deploy(shop, old), runners.split()
     with deploy.dispatcher(dispatcher), contextlib.ExitStack() as workers:
         with deploy.all_limits_held():
@@ -149,7 +152,9 @@ def test_workers_run_the_waiting_tasks_of_both_releases(shop, old, dispatcher, r
         deploy.wait_served()
         if dispatcher == "old":  # a new dispatcher gives turns out of order when it sees the deploy
             assert deploy.ran("book") == [f"book {release} {number}" for release in ("old", "new") for number in (1, 2, 3)]
-        assert [text for text in deploy.ran("sync") if text.startswith("sync new")], "the later calls need a later run"
+        assert deploy.ran("sync")
+        if old_release == "0.4.0":  # in later releases, the first call still waits and stands for the later ones
+            assert [text for text in deploy.ran("sync") if text.startswith("sync new")], "the later calls need a later run"
         # The waiting tasks of these calls mix with each other, and with new calls.
         for release in ("new", "old"):
             deploy.publish(release, f"later-{release}", *TASKS)
