@@ -37,6 +37,8 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
+      # test-engines runs programs from build/engines as the user postgres, who must be able to enter the home directory.
+      - run: chmod o+x "$HOME"
       # Containers, network namespaces and small disks need root.  The runner has conda, for the programs from conda-forge.
       # sudo would drop CI, without which a test whose program is missing is skipped.
       - run: sudo env "PATH=$PATH" CI=true make ${{ matrix.part }}
