@@ -129,7 +129,7 @@ class Blocked(ResultStruct, frozen=True, tag=45):
 
 
 class Recheck(OperationStruct, frozen=True, tag=47):
-    """Give the first job of each key a turn without room, because its needs may have changed.  Answers `Rechecked`.
+    """Give the first job of each key a turn without free capacity, because its needs may have changed.  Answers `Rechecked`.
 
     If that job is unparked, the next one follows, and so on.  So it does after any job that comes back needing less.
     """

@@ -136,7 +136,7 @@ class Gate:
 
     @property
     def is_slow(self) -> bool:
-        """Whether it has room, but tasks whose turn has come do not reach a worker."""
+        """Whether it has free capacity, but tasks whose turn has come do not reach a worker."""
         return "route" in self.reasons and self.reasons.isdisjoint(("full", "rate"))
 
 
