@@ -1,8 +1,8 @@
 """What a lock costs a Celery task, beside celery-singleton and a plain task: `python -m bench.celery_cost`.
 
 The three take turns on one worker, with one Redis server as the broker and for celery-singleton's locks.  The worker's pool is busy
-while tasks are published.  Each task only counts that it has run.  Prints the medians of the rounds, first with one node, then
-with three.
+while tasks are published.  Each task only counts that it has run; in one row, it sleeps first.  Prints the medians of the rounds,
+first with one node, then with three.
 
 It needs celery-singleton: `make bench-celery` installs it.
 """
@@ -38,11 +38,12 @@ _SERVERS_VARIABLE = "CELERY_COST"
 _SERVERS = json.loads(os.environ.get(_SERVERS_VARIABLE, "{}"))
 _REDIS = _SERVERS.get("redis", "redis://127.0.0.1")
 
-NEW, DUPLICATE, MANY, RUN, ONE_KEY = ROWS = (
+NEW, DUPLICATE, MANY, RUN, RUN_100_MS, ONE_KEY = ROWS = (
     "new calls",
     "duplicate calls",
     "1,000 new calls at once",
     "tasks run",
+    "tasks of 100 ms run",
     "tasks that wait for one key",
 )
 _PROCESSES = 8
@@ -58,12 +59,22 @@ def count_run(number: int) -> None:
     store.incr("done")
 
 
+def sleep_and_count(number: int) -> None:
+    time.sleep(0.1)
+    count_run(number)
+
+
 # Without servers, this module only starts them, or shows its help.
 _SINGLETON_BASE = symbol_by_name("celery_singleton:Singleton") if _SERVERS else None
 TASKS = {
     "plain": app.task(name="plain", shared=False)(count_run),
     "celery-singleton": app.task(name="theirs", shared=False, base=_SINGLETON_BASE)(count_run),
     "coord": singleton_task(app, name="ours", shared=False)(count_run),
+}
+TASKS_OF_100_MS = {
+    "plain": app.task(name="plain_100_ms", shared=False)(sleep_and_count),
+    "celery-singleton": app.task(name="theirs_100_ms", shared=False, base=_SINGLETON_BASE)(sleep_and_count),
+    "coord": singleton_task(app, name="ours_100_ms", shared=False)(sleep_and_count),
 }
 one_at_a_time = limited_task(app, name="one_at_a_time", shared=False, limit=1)(count_run)
 
@@ -103,12 +114,16 @@ class Rounds:
                     with self._measure(DUPLICATE, kind, len(numbers)):
                         for _ in numbers:
                             task.delay(numbers[0])
+        for kind, task in TASKS_OF_100_MS.items():
+            self._run_backlog(RUN_100_MS, kind, task, self._count)
         for kind, task in TASKS.items():
             self._publish_many(kind, task)
-        numbers = self._next_numbers(self._count // 2)
-        with self._measure_run_afterwards(ONE_KEY, "coord", len(numbers)):
-            for number in numbers:
-                one_at_a_time.delay(number)
+        self._run_backlog(ONE_KEY, "coord", one_at_a_time, self._count // 2)
+
+    def _run_backlog(self, row: str, kind: str, task: Any, count: int) -> None:
+        with self._measure_run_afterwards(row, kind, count):
+            for number in self._next_numbers(count):
+                task.delay(number)
 
     def _publish_many(self, kind: str, task: Any) -> None:
         """Publish to a queue without a worker, each kind in its fastest way."""
