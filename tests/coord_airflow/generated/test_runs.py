@@ -29,6 +29,9 @@ _CONCURRENT_SCENARIOS = len(PLANS)
 #: The test gives up after this many polls in a row in which no task starts or ends.  Polls are slower on a busy machine, so the
 #: limit scales with the load.
 _STALL_POLLS, _POLL_INTERVAL_S = 120, 1.5
+#: The `timeout` of locks in `dag.test()`.  Waiting tasks take turns in its only slot, so a mapped section's last item can wait for
+#: over a minute.
+_DAG_TEST_LOCK_TIMEOUT_S = 300
 
 
 @pytest.fixture
@@ -90,7 +93,7 @@ def _run_scenarios(stories: list[Story], stack: Stack, api: Api) -> None:
 
 def _shape_for_dag_test(seed: int) -> Shape:
     """The plans after "any" need a deploy or a second deployment."""
-    return generate_shape(seed, _DAG_SIZE, plan=PLANS[seed % (PLANS.index("any") + 1)], timeout_s=60)
+    return generate_shape(seed, _DAG_SIZE, plan=PLANS[seed % (PLANS.index("any") + 1)], timeout_s=_DAG_TEST_LOCK_TIMEOUT_S)
 
 
 #: The seeds that `dag.test()` can run: it has no users or agents that act during a run.
@@ -98,6 +101,7 @@ _DAG_TEST_SEEDS = [seed for seed in chosen_seeds(range(14, 21)) if _shape_for_da
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(3 * _DAG_TEST_LOCK_TIMEOUT_S)
 @pytest.mark.parametrize("seed", _DAG_TEST_SEEDS)
 def test_generated_dags_keep_the_guarantees_in_dag_test(seed: int, client: coord_core.Client, url: str, tmp_path: Path, run):
     """`dag.test()` runs one task at a time, so a task that waits for a lock of its own run would wait until its timeout."""
@@ -105,10 +109,12 @@ def test_generated_dags_keep_the_guarantees_in_dag_test(seed: int, client: coord
     journal, names = Journal(shape, tmp_path), {}
     exec(shape.source, names)
     with agents(shape, url):
-        states = run(names["dag"]).states
-    violations = journal.violations([task_id for task_id, state in states.items() if state == "failed"])
+        instances = run(names["dag"]).all_instances
+    states = {(instance.task_id, instance.map_index): str(instance.state) for instance in instances}
+    failed = [task_id for (task_id, _), state in states.items() if state == "failed"]
+    violations = journal.violations(failed)
     held = {path: labels for section in shape.sections for path in section.paths if (labels := holders(client, path))}
-    if held and "failed" not in states.values():  # after a failure, permits stay taken for a safety delay
+    if held and not failed:  # after a failure, permits stay taken for a safety delay
         violations.append(f"A3: these are still held: {held}")
     if violations:
         pytest.fail(shape.report([*violations, str(states)]), pytrace=False)
