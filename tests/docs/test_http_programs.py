@@ -41,9 +41,9 @@ LANGUAGES = ("node", "go", "php", "sh")
 FILES = Path(__file__).resolve().parents[2] / "examples" / "http"
 WORKERS = Path(__file__).with_name("http_workers")
 NAMESPACE = "/app"
-#: Lease TTLs.  The short one, the minimum that the shell recipe allows, is for cases in which the lease expires.  The long one
-#: outlasts the test.
-SHORT_TTL_S, LONG_TTL_S = 15, 600
+#: Lease TTLs.  The short one is for cases in which the lease expires.  It leaves a busy machine 20 s to start the work, because the
+#: programs refuse a lock that is granted too late.  The long one outlasts the test.
+SHORT_TTL_S, LONG_TTL_S = 30, 600
 #: Each case starts processes.  If dozens do so at once on two slow cores, a short lease ends before its program has started.
 CASES_AT_ONCE = 6
 
