@@ -240,7 +240,7 @@ bench: setup ## measure speed and processor time; four minutes
 	$(BIN)/python -m bench
 	$(BIN)/python -m bench.peers --systems coord
 
-bench-celery: setup deps ## compare the speed of Celery tasks with celery-singleton; two minutes
+bench-celery: setup deps ## compare the speed of Celery tasks with celery-singleton; four minutes
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint bench/duplicates/requirements.txt celery-singleton
 	$(BIN)/python -m bench.celery_cost $(OPTIONS)
 
