@@ -275,9 +275,9 @@ class LeaderState:
             match item:
                 case QueryRead():
                     self._reads.queries.add(item)
-                case Renewal((connection, _)):
+                case Renewal():
                     if (renewed := self.renew(item, lease_ms)) is not None:
-                        answers.append((connection, renewed))
+                        answers.append((item.origin.connection, renewed))
                 case ExpiryCheck():
                     self.still_due(item)
         return answers + self._reads.queries.serve(lambda item: self._answer_query(item, fetches, now_ms, lease_ms))

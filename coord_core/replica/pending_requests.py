@@ -7,13 +7,15 @@ If the connection has closed, the answer is dropped: the client asks again, and 
 cleaned up when a connection closes, and there are never more keys than unanswered commands.
 """
 
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from coord_core.types import AttachmentId, RequestNumber
 
 
-class Origin(NamedTuple):
-    """Where a request came from, and so where its answer goes."""
+class Origin(msgspec.Struct, frozen=True):
+    """Where a request came from, and so where its answer goes.  Each request creates one, and a `NamedTuple` would be slower."""
 
     connection: int
     #: The number of the request on that connection.

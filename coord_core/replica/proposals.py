@@ -283,7 +283,7 @@ class Proposals:
             refused += _drain_origins(self._control)
         if refused:
             refusal = self._admission.refusal(self._membership.members)
-            effects.replies.extend((connection, Reply(seq, refusal)) for connection, seq in refused)
+            effects.replies.extend((origin.connection, Reply(origin.seq, refusal)) for origin in refused)
 
     # --- entries and other leaders -----------------------------------------------------------------------------------------------
 

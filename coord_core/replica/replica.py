@@ -970,20 +970,20 @@ class Replica:
     def _redirect_unanswered_requests(self, effects: Effects) -> None:
         """Redirect clients that wait for an answer.  They retry at the next leader, and the command is applied once."""
         leader = self._membership.leader_address()
-        for connection, seq in [
+        for origin in [
             *self._pending.drain(),
             *self._proposals.drain_proposed(),
             *self._notifications.drain(),
             *self._fetches.drain(),
         ]:
-            effects.replies.append((connection, Redirect(seq, leader)))
+            effects.replies.append((origin.connection, Redirect(origin.seq, leader)))
 
     def _redirect_queued_requests(self, effects: Effects) -> None:
         """Redirect all queued requests: this node does not lead."""
         leader = self._membership.leader_address()
         effects.replies += self._membership.drain(leader)
         self._notifications.redirect_subscribers()
-        effects.replies.extend((connection, Redirect(seq, leader)) for connection, seq in self._proposals.drain_waiting())
+        effects.replies.extend((origin.connection, Redirect(origin.seq, leader)) for origin in self._proposals.drain_waiting())
         for item in self._reads.drain():
             if not isinstance(item, ExpiryCheck):
                 effects.replies.append((item.origin.connection, Redirect(item.origin.seq, leader)))

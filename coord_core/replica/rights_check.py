@@ -185,8 +185,8 @@ class RightsCheck:
             self._redirect(origin)
             return
         self._work.add(RightsCheck)
-        connection, seq = origin
-        self._answers.append((connection, Reply(seq, refused)))
+        connection = origin.connection
+        self._answers.append((connection, Reply(origin.seq, refused)))
         if "token" in refused.details:  # do not log a refusal that is only due to an ended session
             self._facts.append(
                 PermissionRefused(connection, rights.name, type(request).__name__, _describe_subject(request), refused.message)

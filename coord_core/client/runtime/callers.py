@@ -7,7 +7,9 @@ import threading
 import weakref
 from asyncio import Task
 from collections.abc import Callable, Coroutine, Hashable, Iterator
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
+
+import msgspec
 
 from coord_core.client.tricks import frames
 from coord_core.client.tricks.coroutines import CoroutineFunctions, mark_coroutine_function
@@ -17,7 +19,7 @@ from coord_core.system.greenlets import current_greenlet, patched_by
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, object]])
 
 
-class CallSite(NamedTuple):
+class CallSite(msgspec.Struct, frozen=True):
     """Where a lock was acquired.  See `is_same_job`."""
 
     #: The task, or the job of a thread pool: see `job_of`.
