@@ -1,42 +1,22 @@
 """Redis behind Sentinel as the broker: the worker, `coord_safe_redis` and beat work as with Redis itself."""
 
 import json
-import subprocess
 
 import pytest
-import redis
 from coord_celery.beat.broker import BrokerConnection
 from coord_celery.beat.settings import BeatSettings
 
-from coord_core.server.ports import reserve
-from tests.coord_celery.conftest import close_shop, open_shop, responds_to_ping
-from tests.support.programs import program
-from tests.support.waiting import until
+from tests.coord_celery.conftest import close_shop, open_shop
+from tests.support.redis_servers import RedisWithSentinel
 
 pytestmark = pytest.mark.more
 
 
 @pytest.fixture
 def sentinel(tmp_path):
-    """Start a Redis and its Sentinel, and return the URL for Celery."""
-    kept = [reserve("127.0.0.1") for _ in range(2)]
-    master, port = (each.getsockname()[1] for each in kept)
-    configuration = tmp_path / "sentinel.conf"
-    configuration.write_text(f"port {port}\nbind 127.0.0.1\ndir {tmp_path}\nsentinel monitor shop 127.0.0.1 {master} 1\n")
-    started = []
-    for own_port, options in (
-        (master, ["--port", str(master), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]),
-        (port, [str(configuration), "--sentinel"]),
-    ):
-        started.append(subprocess.Popen([program("redis-server"), *options], stdout=subprocess.DEVNULL))
-        with redis.Redis(port=own_port) as client:
-            until(lambda client=client: responds_to_ping(client), "it answers")
-    yield f"sentinel://127.0.0.1:{port}"
-    for process in started:
-        process.terminate()
-        process.wait()
-    for each in kept:
-        each.close()
+    """Start Redis behind Sentinel, and return the URL for Celery."""
+    with RedisWithSentinel(tmp_path) as servers:
+        yield servers.url
 
 
 def test_singleton_tasks_and_beat_deduplication_work_with_redis_sentinel(tmp_path, sentinel, redis_socket, cluster):
