@@ -4,6 +4,7 @@ from celery import Celery
 
 from coord_celery import callbacks
 from coord_celery.adapter import signals
+from coord_celery.adapter.forking import renew_locks_after_forks
 from coord_celery.adapter.revoking import wrap_sent_commands
 from coord_celery.adapter.sending import wrap_send_task
 from coord_celery.bootsteps import CoordStep, CoordThreadsStep
@@ -38,6 +39,7 @@ def init_app(app: Celery) -> Celery:
         wrap_sent_commands(app, record_sent)
         starter.register(app)
     signals.connect(callbacks)
+    renew_locks_after_forks()
     return app
 
 

@@ -12,6 +12,7 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     revoking.py          the wrappers of the commands `revoke` and `terminate`
     app.py, task.py      private attributes of an app and of a task
     redis_*.py           changes to kombu's Redis channel, and leases on its unacknowledged messages
+    forking.py           fresh locks for cached properties in a forked process
     broker_errors.py     which errors of publishing are permanent
     remote_control.py    asks the workers over a connection of the plugin
     quorum_queues.py     how Celery lets RabbitMQ delay messages
