@@ -10,6 +10,7 @@ These modules run with the measured release, and use only what 0.4.0 has:
 These run with this checkout:
 
 - `release`: installs a wheel or a checkout into an environment of its own.
+- `supervisor`: starts and ends processes in that environment.
 - `deployment`: the processes, the rolling deploy and the kills.
 - `headlines`: reads the console's first page.
 - `evaluation`: finds faults and waits in a journal.

@@ -15,19 +15,18 @@ import redis
 
 from bench.day import plan
 from bench.day.journal import JOURNAL, WorkerKilled, append
-from bench.day.release import Release, clean_environment
+from bench.day.release import Release
+from bench.day.supervisor import Supervisor
 from bench.peers.install import ROOT
 from bench.peers.redis import Redis
 from bench.processes import written_bytes
-from coord_core.cli.processes import signal_group
 from coord_core.server.ports import reserve
 from tests.coord_celery.rabbitmq import RabbitMQ
-from tests.support.cluster.die_with_parent import tied_to_parent
-from tests.support.waiting import TIMEOUT_S, until
+from tests.support.waiting import until
 
 _NODES = ("n1", "n2", "n3")
 _COORD = ("-m", "coord_core.cli.main")
-_CELERY = ("-m", "celery", "-A", "bench.day.app")
+_APP = "bench.day.app"
 #: How long a killed node or worker stays down.
 _RESTART_DELAY_S = 5
 
@@ -37,9 +36,8 @@ class Deployment:
         self._release = release
         self._folder = folder
         self._cleanup = cleanup
-        self._environment = clean_environment()
-        #: The processes that should be running, by name.
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._supervisor = Supervisor(release, folder=folder)
+        self._environment = self._supervisor.environment
         self._addresses = {name: self._reserve_address() for name in _NODES}
         self.console_address = self._reserve_address()
         self.cluster_url = ""
@@ -47,43 +45,40 @@ class Deployment:
     def start(self, *, broker: str, settings: dict[str, object]) -> None:
         self._environment["DAY_SETTINGS"] = json.dumps(settings)
         self._start_broker(broker)
-        self._cleanup.callback(self._kill_all)
+        self._cleanup.callback(self._supervisor.kill_all)
         self._start_cluster()
-        self._start("console", *_COORD, "console", "--listen", self.console_address)
-        self._wait_for_log("console", text="The console is at")
+        self._supervisor.start("console", *_COORD, "console", "--listen", self.console_address)
+        self._supervisor.wait_for_log("console", text="The console is at")
         for number in range(plan.WORKERS):
             self._start_worker(f"worker-a{number}")
         self._start_beat("beat-a")
 
     def start_publisher(self, *, minutes: float) -> None:
-        self._start("publisher", "-c", f"from bench.day.publisher import publish; publish(minutes={minutes})")
+        self._supervisor.start("publisher", "-c", f"from bench.day.publisher import publish; publish(minutes={minutes})")
 
     def is_publishing(self) -> bool:
         self.check_processes()
-        return self._processes["publisher"].returncode is None
+        return not self._supervisor.has_finished("publisher")
 
     def check_processes(self) -> None:
         """Raise if a process has exited that should be running."""
-        for name, process in self._processes.items():
-            code = process.poll()
-            if code is None:
-                continue
-            if name == "publisher" and code == 0:
-                continue
-            raise RuntimeError(f"{name} has exited with {code}: see {self._log(name)}")
+        for name in self._supervisor.processes.keys() - {"publisher"}:
+            self._supervisor.check(name)
+        if "publisher" in self._supervisor.processes:
+            self._supervisor.has_finished("publisher")
 
     def deploy(self) -> None:
         """Replace the workers one by one, each when its successor is ready, and restart the beat."""
         for number in range(plan.WORKERS):
             self._start_worker(f"worker-b{number}")
-            self._stop(f"worker-a{number}")
-        self._stop("beat-a")
+            self._supervisor.stop(f"worker-a{number}")
+        self._supervisor.stop("beat-a")
         self._start_beat("beat-b")
 
     def kill_leader(self) -> None:
         """Kill the leader, and start it again as a supervisor would."""
         leader = self._wait_for_cluster()["leader"]
-        self._kill(leader)
+        self._supervisor.kill(leader)
         time.sleep(_RESTART_DELAY_S)
         self._start_node(leader)
         self._wait_for_cluster()
@@ -91,7 +86,7 @@ class Deployment:
     def kill_worker(self) -> None:
         """Kill the first worker that the deploy has started, with its pool processes, and replace it as a supervisor would."""
         name = "worker-b0"
-        self._kill(name)
+        self._supervisor.kill(name)
         append(WorkerKilled(f"celery@{name}", at_s=time.time()), self._folder / JOURNAL)
         time.sleep(_RESTART_DELAY_S)
         self._start_worker("worker-c0")
@@ -100,7 +95,7 @@ class Deployment:
         return max(int(node["commit_index"]) for node in self._wait_for_cluster()["nodes"])
 
     def written_bytes_by_pid(self) -> dict[int, int]:
-        pids = [self._processes[name].pid for name in _NODES]
+        pids = [self._supervisor.processes[name].pid for name in _NODES]
         return {pid: written_bytes(pid) for pid in pids}
 
     def is_waiting(self, task_id: str) -> bool:
@@ -138,15 +133,16 @@ class Deployment:
 
     def _start_node(self, name: str) -> None:
         nodes = ",".join(f"{node}={address}" for node, address in self._addresses.items())
-        self._start(name, *_COORD, "server", "--nodes", nodes, "--name", name, "--data-dir", name, "--secret-file", "secret")
+        self._supervisor.start(
+            name, *_COORD, "server", "--nodes", nodes, "--name", name, "--data-dir", name, "--secret-file", "secret"
+        )
 
     def _start_worker(self, name: str) -> None:
-        self._start(name, *_CELERY, "worker", "-n", f"celery@{name}", "-c", str(plan.PROCESSES_PER_WORKER), "-l", "info")
-        self._wait_for_log(name, text=" ready.")
+        self._supervisor.start_worker(name, app=_APP, concurrency=plan.PROCESSES_PER_WORKER)
 
     def _start_beat(self, name: str) -> None:
-        self._start(name, *_CELERY, "beat", "-S", "coord", "-l", "info")
-        self._wait_for_log(name, text="beat: Starting")
+        self._supervisor.start(name, "-m", "celery", "-A", _APP, "beat", "-S", "coord", "-l", "info")
+        self._supervisor.wait_for_log(name, text="beat: Starting")
 
     def _wait_for_cluster(self) -> dict[str, Any]:
         """Wait until all nodes work, and return the cluster's status."""
@@ -160,48 +156,11 @@ class Deployment:
 
         return until(status_if_complete, "all nodes work", poll_s=0.5)
 
-    def _wait_for_log(self, name: str, *, text: str) -> None:
-        def is_logged() -> bool:
-            self.check_processes()
-            return text in self._log(name).read_text()
-
-        until(is_logged, f"{name} is ready", poll_s=0.2)
-
     def _coord(self, *words: str) -> bytes:
         command = [str(self._release.python), *_COORD, "-o", "json", *words]
-        with self._log("commands").open("ab") as log:
+        with self._supervisor.log("commands").open("ab") as log:
             return subprocess.run(command, cwd=self._folder, env=self._environment, stdout=subprocess.PIPE, stderr=log).stdout
-
-    def _start(self, name: str, *arguments: str) -> None:
-        with self._log(name).open("ab") as log:
-            self._processes[name] = subprocess.Popen(
-                tied_to_parent([str(self._release.python), *arguments]),
-                cwd=self._folder,
-                env=self._environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-
-    def _stop(self, name: str) -> None:
-        self._processes[name].terminate()
-        self._processes[name].wait(TIMEOUT_S)
-        del self._processes[name]
-
-    def _kill(self, name: str) -> None:
-        process = self._processes.pop(name)
-        if process.returncode is None:
-            signal_group(process.pid, signal.SIGKILL)
-        process.wait()
-
-    def _kill_all(self) -> None:
-        for name in reversed(list(self._processes)):
-            self._kill(name)
 
     def _reserve_address(self) -> str:
         host, port = self._cleanup.enter_context(reserve("127.0.0.1")).getsockname()
         return f"{host}:{port}"
-
-    def _log(self, name: str) -> Path:
-        return self._folder / f"{name}.log"
