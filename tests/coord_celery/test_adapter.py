@@ -39,6 +39,9 @@ LISTED += releases.OF_REDELIVERY
 #: The private methods that the adapter calls or overrides, and their parameters.
 METHODS = {
     "Channel._get_message_priority": "(self, message, reverse=False)",
+    "Channel._get_pool": "(self, asynchronous=False)",
+    "Channel.typeof": "(self, exchange, default='direct')",
+    "QoS.ack": "(self, delivery_tag)",
     "Channel._q_for_pri": "(self, queue, pri)",
     "Channel._put": "(self, queue, message, **kwargs)",
     "Channel._put_fanout": "(self, exchange, message, routing_key, **kwargs)",
@@ -50,6 +53,9 @@ METHODS_OF_5_7 = {
     "Channel._brpop_read": "(self, **options)",
     "Channel._brpop_start": "(self, timeout=None)",
     "Channel._flush_brpop_reauth": "(self)",
+    "Channel._lookup": "(self, exchange, routing_key, default=None)",
+    "QoS.append": "(self, message, delivery_tag)",
+    "QoS.restore_by_tag": "(self, tag, client=None, leftmost=False)",
     "MultiChannelPoller.maybe_restore_messages": "(self)",
     "Transport._deliver": "(self, message, queue)",
 }

@@ -14,7 +14,7 @@ from coord_celery.redelivery.bootsteps import LeaseStep, RenewerStep
 from coord_celery.redis_restart import RedisRestartStep
 from coord_celery.reports.activity import ActivityStep
 from coord_celery.revoked import record_sent
-from coord_celery.safe_redis import SafeRedisStep
+from coord_celery.safe_redis import FullRedisStep, SafeRedisStep
 from coord_celery.tasks.task import bind_callbacks
 from coord_celery.workflows import starter
 
@@ -33,7 +33,8 @@ def init_app(app: Celery) -> Celery:
         app.coord_link = AppLink(app)
         app.coord_renewer = None
         app.steps["worker"].update((CoordStep, CoordThreadsStep, EventsStep, HandlersStep))
-        app.steps["consumer"].update((ActivityStep, DispatcherStep, LeaseStep, RedisRestartStep, RenewerStep, SafeRedisStep))
+        app.steps["consumer"].update((ActivityStep, DispatcherStep))
+        app.steps["consumer"].update((FullRedisStep, LeaseStep, RedisRestartStep, RenewerStep, SafeRedisStep))
         app.events.dispatcher_cls = "coord_celery.events.dispatcher:Dispatcher"
         wrap_send_task(app, callbacks.send_task)
         wrap_sent_commands(app, record_sent)

@@ -1,26 +1,33 @@
-"""Keeps a worker running if Redis restarts while the worker keeps tasks until their ETA.
+"""Keeps a worker running if Redis restarts or stalls.  This needs no setting and no scripts.
 
-Celery 5.7 closes a lost connection twice.  The second time, kombu 5.7 still tries to give the worker's messages back to Redis, and
-the error ends the worker.  Without that, the worker connects again, as with older releases.
+- Celery 5.7 closes a lost connection twice.  The second time, kombu 5.7 still tries to give the worker's messages back to Redis,
+  and the error would end the worker.
+- A task that outlasts the connection uses the closed channel.  Its acknowledgement would end the worker, and its requeue would
+  delete the message if that has a named exchange.
+- An acknowledgement that times out would use up a part of the prefetch limit until the worker reconnects.
 """
 
 from typing import Any
 
 from celery import bootsteps
 
-from coord_celery.adapter.redis_unacked import restore_only_when_open
+from coord_celery.adapter.redis_unacked import free_slot_if_ack_fails, keep_usable_when_closed, restore_only_when_open
 from coord_celery.adapter.steps import TASKS_STEP
 
 
 class RedisRestartStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Changes how a connection to Redis is closed.  Runs again for each new connection."""
+    """Changes the channel from which the worker takes tasks.  Runs again for each new connection."""
 
     label = "Coord Redis restart"
     requires = (TASKS_STEP,)
 
     def start(self, consumer: Any) -> None:
-        if consumer.connection.transport.driver_type == "redis":
-            restore_only_when_open(consumer.task_consumer.channel)
+        if consumer.connection.transport.driver_type != "redis":
+            return
+        channel = consumer.task_consumer.channel
+        restore_only_when_open(channel)
+        keep_usable_when_closed(channel)
+        free_slot_if_ack_fails(channel)
 
     def stop(self, consumer: Any) -> None:
         """Does nothing: the channel ends with its connection."""

@@ -1,15 +1,14 @@
-"""Redis restarts while a worker keeps a task until its ETA."""
+"""A worker without any setting loses its connection to Redis.  `redelivery/test_faults.py` has more tests with real workers."""
 
-import subprocess
 import uuid
 
 import pytest
-import redis
 from celery import Celery
-from coord_celery.adapter.redis_unacked import restore_only_when_open
+from coord_celery.adapter.redis_unacked import keep_usable_when_closed, restore_only_when_open
+from kombu import Connection, Exchange, Queue
 
-from tests.coord_celery.conftest import close_shop, open_shop, responds_to_ping
-from tests.support.programs import program
+from tests.coord_celery.conftest import close_shop, open_shop
+from tests.support.redis_servers import RedisProcess
 from tests.support.waiting import until
 
 
@@ -29,28 +28,40 @@ def test_closing_a_channel_whose_redis_connection_is_already_closed_does_not_rai
         channel.close()
 
 
+@pytest.fixture
+def server(tmp_path):
+    with RedisProcess(tmp_path / "redis") as server:
+        yield server
+
+
+@pytest.mark.parametrize(("exchange", "kind", "binding"), [("", "direct", "q"), ("x", "direct", "q"), ("x", "topic", "*")])
+def test_closed_channel_acknowledges_and_requeues_without_scripts(server, exchange, kind, binding):
+    server.client.execute_command("ACL", "SETUSER", "default", "-@scripting")
+    connection = Connection(server.url, transport_options={"global_keyprefix": "shop:"})
+    channel = connection.default_channel
+    keep_usable_when_closed(channel)
+    Queue("q", Exchange(exchange, kind), binding).declare(channel=channel)
+    for body in ("acknowledged", "requeued"):
+        connection.Producer().publish(body, exchange=exchange, routing_key="q")
+    acknowledged, requeued = channel.basic_get("q"), channel.basic_get("q")
+    server.stop()
+    connection.collect()
+    server.start()
+
+    acknowledged.ack()
+    requeued.requeue()
+    assert (server.client.llen("shop:q"), server.client.hlen("shop:unacked")) == (1, 0)
+
+
 @pytest.mark.more
-def test_worker_continues_after_a_redis_restart(tmp_path, redis_socket, cluster):
-    socket = tmp_path / "own.sock"
-
-    def start():
-        command = [program("redis-server"), "--port", "0", "--unixsocket", socket, "--dir", tmp_path, "--save", ""]
-        server = subprocess.Popen([str(word) for word in command], stdout=subprocess.DEVNULL)
-        with redis.Redis(unix_socket_path=str(socket)) as client:
-            until(lambda: responds_to_ping(client), "redis-server answers")
-        return server
-
-    server = start()
-    shop = open_shop(tmp_path, f"redis+socket://{socket}", redis_socket, cluster)
+def test_worker_continues_after_a_redis_restart(tmp_path, server, redis_socket, cluster):
+    shop = open_shop(tmp_path, server.url, redis_socket, cluster)
     try:
         worker = shop.start_worker("-c", "1")
         shop.task("guarded").apply_async(("kept",), countdown=600)
         until(lambda: "received" in worker.log.read_text(), "the worker keeps the task")
-        server.terminate()
-        server.wait()
-        server = start()
+        server.stop()
+        server.start()
         assert shop.task("guarded").delay("new").get(timeout=60)
     finally:
         close_shop(shop)
-        server.terminate()
-        server.wait()

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from celery import current_app, current_task
+from celery.exceptions import Reject
 from coord_celery import limited_task, singleton_task
 
 
@@ -25,6 +26,12 @@ def work(name, gate=None, pause_s=0.02):
     note("end", name)
 
 
+def requeue_once(name, gate=None):
+    work(name, gate)
+    if not current_task.request.delivery_info["redelivered"]:
+        raise Reject(requeue=True)
+
+
 def kill_worker(name):
     note("start", name)
     os.kill(os.getpid(), signal.SIGKILL)
@@ -33,6 +40,7 @@ def kill_worker(name):
 app = current_app._get_current_object()
 app.task(name="early", shared=False)(work)
 app.task(name="late", shared=False, acks_late=True)(work)
+app.task(name="requeued", shared=False, acks_late=True)(requeue_once)
 singleton_task(app, name="singleton", shared=False, acks_late=True)(work)
 limited_task(app, name="limited", shared=False, limit=3)(work)
 singleton_task(app, name="fatal", shared=False, acks_late=True)(kill_worker)

@@ -1,6 +1,5 @@
 """Leases on the messages of real kombu channels.  No test waits for a period: the restorer is given later times instead."""
 
-import itertools
 import json
 import random
 import time
@@ -21,6 +20,7 @@ from kombu import Connection, Exchange, Producer, Queue
 from tests.support.waiting import until
 
 VISIBILITY_S = 3600
+NO_EXPIRY = -1
 
 
 class Worker:
@@ -28,7 +28,6 @@ class Worker:
 
     def __init__(self, channel, period_s):
         self.channel, self.store, self.lease = channel, LeaseStore(channel), Lease.new("a worker", period_s)
-        self._places = itertools.count()
         channel.do_restore = False
 
     def publish(self, *names, **options):
@@ -42,7 +41,7 @@ class Worker:
     def take(self):
         message = self.fetch()
         if message is not None:
-            self.store.add(self.lease, message.delivery_tag, next(self._places))
+            self.store.add(self.lease, message.delivery_tag)
         return message
 
     def hold(self, *names, **options):
@@ -94,7 +93,7 @@ def test_messages_come_back_ahead_of_the_backlog_and_leave_no_key(new_worker, qu
     worker = new_worker()
     worker.hold(1, 2, 3)[1].ack()
     worker.publish(4)
-    assert [redis_client.ttl(key) > VISIBILITY_S for key in redis_client.keys(f"{prefix}*coord*")] == [True] * 3
+    assert [redis_client.ttl(key) for key in redis_client.keys(f"{prefix}*coord*")] == [NO_EXPIRY] * 3
     restore(worker)
     assert queued() == [1, 3, 4]
     assert redis_client.keys(f"{prefix}*") == [f"{prefix}q"]
@@ -132,6 +131,16 @@ def test_message_stays_if_it_changes_between_the_read_and_the_restore(new_worker
         assert new_worker().fetch()
     assert worker.store.restore(lease, batch, expired_at=now, to_front=True) == []
     assert queued() == []
+
+
+def test_renewal_removes_the_expiry_that_a_worker_of_an_earlier_release_has_set(new_worker, redis_client, prefix):
+    new_worker().hold(1)
+    keys = redis_client.keys(f"{prefix}*coord*")
+    for key in keys:
+        redis_client.expire(key, 7200)
+    other = new_worker()
+    other.store.renew(other.lease)
+    assert [redis_client.ttl(key) for key in keys] == [NO_EXPIRY] * 3
 
 
 def test_period_of_the_silent_worker_counts(new_worker, queued):

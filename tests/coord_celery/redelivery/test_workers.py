@@ -1,110 +1,18 @@
 """The promises of `coord_redeliver_after`, with real workers and a Redis for each test."""
 
-import json
 import os
 import signal
-import subprocess
 import time
-from collections import namedtuple
 
 import celery
-import kombu
 import pytest
-import redis
 from coord_celery.copies import run_record_path
-from coord_celery.messages import MESSAGE_ID_HEADER
 
-from tests.coord_celery.conftest import close_shop, open_shop, responds_to_ping
+from tests.coord_celery.earlier_release import environment_of
+from tests.coord_celery.redelivery.conftest import HAS_SAFE_REDIS, PERIOD_S, POOLS, logged, names, notes, send, wait_for
+from tests.support.cluster.releases import PREVIOUS_RELEASE_COMMIT, released
 from tests.support.dev_cluster import Dev
-from tests.support.programs import program
 from tests.support.waiting import until
-
-PERIOD_S = 10
-HAS_SAFE_REDIS = kombu.VERSION >= (5, 7)
-POOLS = ["prefork", "threads", "solo", "gevent", "eventlet"]
-
-Note = namedtuple("Note", "name worker at")
-
-
-class Broker:
-    """A Redis that keeps its data in a restart."""
-
-    def __init__(self, directory):
-        self.socket = directory / "r.sock"
-        self.client = redis.Redis(unix_socket_path=str(self.socket), decode_responses=True)
-        self.start()
-
-    def start(self):
-        options = ["--port", "0", "--unixsocket", self.socket, "--dir", self.socket.parent, "--save", "3600 1"]
-        self.process = subprocess.Popen([program("redis-server"), *options], stdout=subprocess.DEVNULL)
-        until(lambda: responds_to_ping(self.client), "Redis answers")
-
-    def stop(self):
-        self.process.send_signal(signal.SIGCONT)
-        self.process.terminate()
-        self.process.wait()
-
-    def wait_leased(self, count):
-        until(lambda: sum(map(self.client.zcard, self.client.keys("*.coord.*.order"))) == count, f"{count} messages are in leases")
-
-    def wait_empty(self):
-        """Wait until each message is acknowledged, and no lease has left a key."""
-
-        def is_empty():
-            return all("_kombu." in key or key.endswith("mutex") for key in self.client.keys("*"))
-
-        until(is_empty, "Redis has neither messages nor leases", poll_s=0.1)
-
-
-@pytest.fixture
-def broker(tmp_path):
-    broker = Broker(tmp_path)
-    yield broker
-    broker.client.close()
-    broker.stop()
-
-
-@pytest.fixture
-def make_shop(tmp_path, broker, redis_socket, cluster):
-    shops = []
-
-    def make(*, visibility_s=3600, transport=(), cluster=cluster, url=f"redis+socket://{broker.socket}", **settings):
-        sweeps = {"unacked_restore_interval": 1, "unacked_restore_throttle": 1, "unacked_mutex_expire": 2}
-        settings = {
-            "coord_redeliver_after": PERIOD_S,
-            "include": ["tests.coord_celery.redelivery.tasks"],
-            "broker_transport_options": {"visibility_timeout": visibility_s, **sweeps, **dict(transport)},
-            "worker_prefetch_multiplier": 10,
-            **settings,
-        }
-        shops.append(open_shop(tmp_path, url, redis_socket, cluster, SHOP_SETTINGS=json.dumps(settings)))
-        return shops[-1]
-
-    yield make
-    for shop in shops:
-        close_shop(shop)
-
-
-def send(shop, task, name, *args, **options):
-    shop.app.send_task(task, (name, *args), headers={MESSAGE_ID_HEADER: f"message-{name}"}, ignore_result=True, **options)
-
-
-def notes(shop, event):
-    path = shop.directory / "notes"
-    rows = [line.split() for line in path.read_text().split("\n")[:-1]] if path.exists() else []
-    return [Note(name, worker, float(at)) for kind, name, worker, at in rows if kind == event]
-
-
-def names(shop, event):
-    return [note.name for note in notes(shop, event)]
-
-
-def wait_for(shop, event, *expected, **options):
-    until(lambda: set(expected) <= set(names(shop, event)), f"the {event} of {expected[:10]}", poll_s=0.05, **options)
-
-
-def logged(shop, text):
-    return [line for worker in shop.workers for line in worker.log.read_text().splitlines() if text in line]
 
 
 def run_records(shop):
@@ -293,7 +201,7 @@ def test_task_that_kills_its_workers_comes_back_three_times_although_it_waits_fo
 @pytest.mark.search
 @pytest.mark.skipif(not HAS_SAFE_REDIS, reason="coord_safe_redis needs kombu 5.7")
 def test_each_call_ends_and_only_those_of_killed_workers_run_again(make_shop, broker):
-    shop = make_shop(visibility_s=120, coord_safe_redis=True, worker_prefetch_multiplier=4)
+    shop = make_shop(coord_safe_redis=True, worker_prefetch_multiplier=4)
     calls = [str(number) for number in range(2000)]
     for name in calls:
         send(shop, "late", name, None, 0.1, task_id=name)
@@ -344,3 +252,60 @@ def test_worker_does_not_start_if_it_cannot_have_a_lease(make_shop, broker, tran
     shop = make_shop(transport=transport, worker_enable_remote_control=False)  # kombu needs TIME for it, and could fail first
     assert shop.start_worker("-c", "1", ready=False).process.wait(90) != 0
     assert any(error in line for line in logged(shop, "ImproperlyConfigured"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("transport", "warnings"), [({}, 1), ({"socket_connect_timeout": 60}, 1), ({"socket_timeout": 60}, 0)])
+def test_worker_without_a_timeout_warns_at_its_start(make_shop, broker, transport, warnings):
+    shop = make_shop(transport=transport)
+    shop.start_worker("-c", "1")
+    broker.stop()
+    broker.start()
+    send(shop, "late", "task")
+    wait_for(shop, "end", "task")
+    assert len(logged(shop, "socket_timeout and socket_connect_timeout")) == warnings
+
+
+@pytest.mark.more
+def test_discarded_messages_leave_the_lease(make_shop, broker):
+    shop = make_shop(coord_safe_redis=HAS_SAFE_REDIS)
+    shop.start_worker("-c", "1")
+    shop.app.control.revoke("revoked", reply=True, limit=1, timeout=60)
+    send(shop, "late", "revoked", task_id="revoked")
+    send(shop, "late", "expired", expires=-1)
+    send(shop, "unknown", "unknown")
+    send(shop, "late", "not accepted", serializer="pickle")
+    with shop.app.producer_or_acquire() as producer:
+        for body in ("{", "{}"):
+            producer.publish(body, routing_key=shop.app.conf.task_default_queue, content_type="application/json")
+    send(shop, "late", "last")
+    wait_for(shop, "end", "last")
+    broker.wait_empty()
+    assert names(shop, "start") == ["last"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("survivor", ["old", "new"])
+def test_workers_of_two_releases_restore_each_others_messages(make_shop, broker, tmp_path, survivor):
+    shop = make_shop(coord_safe_redis=HAS_SAFE_REDIS, worker_prefetch_multiplier=3)
+    old = released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old", "integrations/celery")
+    environments = {"old": environment_of(shop, old.path), "new": shop.environment}
+    gate = shop.gate()
+    calls = []
+    for release, environment in environments.items():
+        shop.environment = environment
+        shop.start_worker("-c", "1")
+        for task in ("singleton", "late", "limited"):
+            calls.append(f"{release}-{task}")
+            send(shop, task, calls[-1], gate)
+        broker.wait_leased(len(calls))
+
+    for worker in shop.workers:
+        worker.kill()
+    shop.end_sessions(*shop.workers)
+    shop.open_gate(gate)
+    shop.environment = environments[survivor]
+    shop.start_worker("-c", "1")
+    wait_for(shop, "end", *calls)
+    broker.wait_empty()
+    assert sorted(names(shop, "end")) == sorted(calls)

@@ -1,12 +1,12 @@
 """Takes messages from Redis without losing one when the worker is killed (`coord_safe_redis`).
 
 Kombu takes a message with BRPOP, and records afterwards that the worker has it.  If the worker is killed in between, the message is
-lost.  With this module, a script takes the message and records it in one step.  So Redis delivers it again after the visibility
-timeout.
+lost.  With this module, a script takes the message and records it in one step (`redis_scripts.py`).
 
 A script cannot wait.  If there is no message, the worker waits with BLMOVE from a queue to the same end of the same queue: this
 returns when the queue has a message, and changes nothing.  It waits for one queue at a time, and only for messages without a
-priority.  So it polls for all others at least every `WAIT_S`.
+priority.  So it polls for all others at least every `WAIT_S`.  The next step of a chain comes soon after the last, and mostly
+in the same list.  So for `RECENT_S` after a message, the worker waits for that list, and polls more often.
 
 BRPOP wakes one worker for each message.  BLMOVE wakes all that wait for the queue, and each gets a copy of the message.
 
@@ -17,59 +17,62 @@ This relies on kombu 5.7: a channel calls its `_brpop_start` to request a messag
 uses more private names, and checks that they are there.
 """
 
+import math
 from collections.abc import Sequence
+from enum import Enum, auto
 from queue import Empty
-from time import monotonic, time
+from time import monotonic, sleep, time
 from typing import Any
 
 import kombu
 from celery.exceptions import ImproperlyConfigured
+from celery.worker.state import maybe_shutdown
 from kombu.utils import json
+
+from coord_celery.adapter.redis_full import is_full, tolerate_full, warn_full
+from coord_celery.adapter.redis_leases import Lease
+from coord_celery.adapter.redis_scripts import MessageScripts, Taken
 
 _loads: Any = json.loads
 
-#: The attributes of kombu's channel that this module needs.
+#: The attributes of kombu's channel that this module and its scripts need.
 _REQUIRED_ATTRIBUTES = (
     *("_brpop_read", "_brpop_sent_at", "_brpop_start", "_flush_brpop_reauth", "_in_poll", "_q_for_pri", "_queue_cycle"),
     *("active_queues", "conn_or_acquire", "global_keyprefix", "handlers", "priority_steps", "unacked_index_key", "unacked_key"),
+    *("_get_message_priority", "_lookup"),
 )
 
 #: How long an idle worker waits for one of its queues, in seconds.
 WAIT_S = 0.25
-
-#: KEYS: the queues, and kombu's two tables of unacknowledged messages.  ARGV: the time.  Returns the number of the queue, and the
-#: message.  The message is removed from the queue last, so that an error loses nothing.
-_TAKE_SCRIPT = """
-for number = 1, #KEYS - 2 do
-  local text = redis.call('LINDEX', KEYS[number], -1)
-  if text then
-    local is_json, message = pcall(cjson.decode, text)
-    local properties = is_json and type(message) == 'table' and message.properties
-    local info = type(properties) == 'table' and properties.delivery_info
-    if type(info) == 'table' and type(properties.delivery_tag) == 'string' then
-      local place = cjson.encode(info.exchange) .. ',' .. cjson.encode(info.routing_key)
-      redis.call('HSET', KEYS[#KEYS - 1], properties.delivery_tag, '[' .. text .. ',' .. place .. ']')
-      redis.call('ZADD', KEYS[#KEYS], ARGV[1], properties.delivery_tag)
-    end
-    redis.call('RPOP', KEYS[number])
-    return {number, text}
-  end
-end
-return false
-"""
+#: For this many seconds after a message, the waits are shorter: they grow from `WAIT_S_MIN` to `WAIT_S`.
+RECENT_S = 2.0
+WAIT_S_MIN = 0.005
 
 #: Tests whether Redis supports scripts and LMOVE, and changes nothing.  KEYS: a queue.
 _PROBE_SCRIPT = "redis.call('LMOVE', KEYS[1], KEYS[1], 'RIGHT', 'RIGHT')"
 
 
+class _Command(Enum):
+    TAKE = auto()
+    WAIT = auto()
+    #: Lets time pass without blocking the event loop.  A full Redis refuses the others.
+    PAUSE = auto()
+
+
 class SafeFetcher:
     """Replaces the BRPOP of one channel."""
 
-    def __init__(self, channel: Any, held_part: float) -> None:
-        """A message counts as redelivered if the worker reads it after `held_part` of the visibility timeout."""
-        self._channel, self._held_part = channel, held_part
-        #: Whether the last poll found no message, and whether the channel is waiting for one.
-        self._is_empty = self._is_waiting = False
+    def __init__(self, channel: Any, held_part: float, lease: Lease | None = None) -> None:
+        """A message counts as redelivered if it is read after `held_part` of the visibility timeout, or half the lease's period."""
+        self._channel = channel
+        self._held_part = held_part
+        self._lease = lease
+        self._scripts = MessageScripts(channel, lease)
+        self._sent = self._next = _Command.TAKE
+        self._sent_at = 0.0
+        #: The list from which the last message came, and when.
+        self._recent_key = ""
+        self._recent_s = -math.inf
         #: The queues of the last command, and a count of the waits, which selects the queue to wait for in round robin.
         self._queues: list[str] = []
         self._waits = 0
@@ -90,11 +93,12 @@ class SafeFetcher:
             )
         try:
             # Use a separate connection: the channel's may be waiting for a response (see `read`).
-            with self._channel.conn_or_acquire() as client:
+            with tolerate_full(), self._channel.conn_or_acquire() as client:
                 for key in self._keys([queue.name for queue in queues])[:1]:
                     client.execute_command("EVAL", _PROBE_SCRIPT, 1, key)
         except self._channel.ResponseError as error:
             raise ImproperlyConfigured(f"coord_safe_redis needs Redis 6.2 or newer, with scripts: {error}") from error
+        self._scripts.install()
         self._channel._brpop_start = self.ask
         self._channel._brpop_read = self._channel.handlers["BRPOP"] = self.read
 
@@ -105,16 +109,17 @@ class SafeFetcher:
         if not queues:
             return
         self._restore_lost_messages()
-        self._is_waiting, self._is_empty = self._is_empty, False
+        self._sent, self._next = self._next, _Command.TAKE
+        self._sent_at = time()
         channel._in_poll, channel._brpop_sent_at = channel.client.connection, monotonic()
         keys = self._keys(queues)
-        if self._is_waiting:
-            self._waits += 1
-            key = keys[self._waits % len(queues)]
-            command = ["BLMOVE", key, key, "RIGHT", "RIGHT", WAIT_S]
-        else:
-            keys += [channel.global_keyprefix + table for table in (channel.unacked_key, channel.unacked_index_key)]
-            command = ["EVAL", _TAKE_SCRIPT, len(keys), *keys, time()]
+        match self._sent:
+            case _Command.TAKE:
+                command = self._scripts.take_command(keys, self._sent_at)
+            case _Command.WAIT:
+                command = self._wait_command(keys)
+            case _Command.PAUSE:
+                command = ["BRPOP", _unused_key(channel), WAIT_S]
         channel.client.connection.send_command(*command)
 
     def read(self, **options: Any) -> bool:
@@ -125,22 +130,47 @@ class SafeFetcher:
             return bool(type(channel)._brpop_read(channel, **options))
         try:
             response = self._read_response(options)
-            if self._is_waiting:
+            if self._sent is not _Command.TAKE:
                 raise Empty
             if response is None:
-                self._is_empty = True
+                self._next = _Command.WAIT
                 raise Empty
-            number, text = response
-            queue = self._queues[(number - 1) % len(self._queues)]
-            channel._queue_cycle.rotate(queue)
-            message = _loads(text)
-            if monotonic() - channel._brpop_sent_at >= self._held_part * channel.visibility_timeout:
-                message["properties"]["delivery_info"]["redelivered"] = True  # another worker may have got it meanwhile
-            channel.connection._deliver(message, queue)
+            self._hand_over(*response)
             return True
         finally:
             channel._in_poll = None
             channel._flush_brpop_reauth()
+
+    def _wait_command(self, keys: Sequence[str]) -> list[Any]:
+        idle_s = monotonic() - self._recent_s
+        if idle_s < RECENT_S and self._recent_key in keys:
+            key = self._recent_key
+            wait_s = max(WAIT_S_MIN, WAIT_S * idle_s / RECENT_S)
+        else:
+            self._waits += 1
+            key = keys[self._waits % len(self._queues)]
+            wait_s = WAIT_S
+        return ["BLMOVE", key, key, "RIGHT", "RIGHT", wait_s]
+
+    def _hand_over(self, key_index: int, text: bytes, is_recorded: int) -> None:
+        queue = self._queues[key_index % len(self._queues)]
+        self._channel._queue_cycle.rotate(queue)
+        self._recent_key = self._keys(self._queues)[key_index]
+        self._recent_s = monotonic()
+
+        message = _loads(text)
+        if self._is_read_late():
+            message["properties"]["delivery_info"]["redelivered"] = True
+        if is_recorded:
+            self._scripts.taken = Taken(message["properties"]["delivery_tag"], self._sent_at)
+        self._channel.connection._deliver(message, queue)
+
+    def _is_read_late(self) -> bool:
+        """Return whether another worker may have got the message since the script has taken it."""
+        late_s: float = self._held_part * self._channel.visibility_timeout
+        if self._lease is not None:
+            late_s = min(late_s, self._lease.period_s / 2)
+        return bool(monotonic() - self._channel._brpop_sent_at >= late_s)
 
     def _restore_lost_messages(self) -> None:
         """Let Redis deliver the messages of killed workers again, as often as an event loop does."""
@@ -156,6 +186,12 @@ class SafeFetcher:
         except self._channel.connection_errors:
             connection.disconnect()  # the next poll reconnects
             raise
+        except self._channel.ResponseError as error:
+            if not is_full(error):
+                raise
+            warn_full()
+            self._next = _Command.PAUSE
+            raise Empty from None
 
     def _keys(self, queues: Sequence[str]) -> list[str]:
         """Return the keys of these queues, those without a priority first."""
@@ -165,3 +201,24 @@ class SafeFetcher:
             for priority in channel.priority_steps
             for queue in queues
         ]
+
+
+def wait_while_full(channel: Any) -> None:
+    """Block until Redis has room.  Raises the errors of the connection, and `SystemExit` if the worker is asked to stop."""
+    while _refuses_writes(channel):
+        warn_full()
+        maybe_shutdown()
+        sleep(WAIT_S)
+
+
+def _refuses_writes(channel: Any) -> bool:
+    try:
+        with channel.conn_or_acquire() as client:
+            client.execute_command("EVAL", _PROBE_SCRIPT, 1, _unused_key(channel))
+    except channel.ResponseError as error:
+        return is_full(error)  # `install` reports other errors
+    return False
+
+
+def _unused_key(channel: Any) -> str:
+    return f"{channel.global_keyprefix}{channel.unacked_key}.coord.unused"

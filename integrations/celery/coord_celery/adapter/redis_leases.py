@@ -11,16 +11,18 @@ delivery as its score, and the visibility timeout counts from that time.  This m
 Rule: a message belongs to a lease only while both have the same score.  Kombu deletes the score when it acknowledges or restores a
 message, and writes a new one for each delivery, also in a worker without the plugin.  So an outdated tag in a lease does no harm.
 
-The keys of a lease are deleted with its last tag.  They also expire, in case no worker with the setting is left.
+The keys of a lease are deleted with its last tag.  They have no expiry, because Redis may evict keys that have one.
 """
 
+import itertools
 import json
-import math
 import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Self
+
+from coord_celery.adapter.redis_unacked import keys_of_queues, keys_of_tables, mark_redelivered, unprefixed_client
 
 #: A script handles at most this many messages.  A batch also ends with the message that brings it to this many bytes.
 BATCH_MESSAGES_MAX = 1_000
@@ -30,10 +32,14 @@ _EXPIRED_MAX = 100
 #: If a restorer reads no batch for this many seconds, another worker can take over.
 _RESTORER_TTL_S = 10
 
-#: The start of each script.  A script's own keys start at 7, and its own arguments at 4.
-_PRELUDE = """
+#: Returns the number that orders the next message in its lease.
+next_place = itertools.count().__next__
+
+#: The start of each script.  A script's own keys start at `first_key`, and its own arguments at `first_argument`.
+PRELUDE = """
 local unacked, index, leases, order, scores, restorer = unpack(KEYS, 1, 6)
-local lease, period, ttl = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local lease, period = ARGV[1], tonumber(ARGV[2])
+local first_key, first_argument = 7, 3
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1e6
 
@@ -49,9 +55,15 @@ end
 
 local function renew()
   redis.call('ZADD', leases, now + period, lease)
-  redis.call('EXPIRE', order, ttl)
-  redis.call('EXPIRE', scores, ttl)
-  if redis.call('TTL', leases) < ttl then redis.call('EXPIRE', leases, ttl) end
+end
+
+local function add(tag, place)
+  local score = redis.call('ZSCORE', index, tag)
+  if score then
+    redis.call('ZADD', order, place, tag)
+    redis.call('HSET', scores, tag, score)
+    renew()
+  end
 end
 
 local function had_expired(at)
@@ -67,25 +79,26 @@ local function delete_if_empty()
 end
 """
 
-_ADD = """
-local tag, place = ARGV[4], ARGV[5]
-local score = redis.call('ZSCORE', index, tag)
-if score then
-  redis.call('ZADD', order, place, tag)
-  redis.call('HSET', scores, tag, score)
-  renew()
-end
-"""
+_ADD = "add(ARGV[3], ARGV[4])"
 
 # It also writes if the lease is empty.  So an idle worker notices a full or read-only Redis, in which the others cannot renew.
+# A worker of 0.7.0 sets an expiry with each renewal, on the set of all leases and on the keys of its own.  This script removes it
+# from the set, and from the `_EXPIRED_MAX` leases that end first.
 _RENEW = """
 renew()
 delete_if_empty()
-return {tostring(now), redis.call('ZRANGEBYSCORE', leases, '-inf', now, 'LIMIT', 0, ARGV[4])}
+if redis.pcall('PERSIST', leases) == 1 then
+  for _, name in ipairs(redis.call('ZRANGE', leases, 0, ARGV[3] - 1)) do
+    local stem = unacked .. '.coord.' .. string.match(name, '%S+')
+    redis.call('PERSIST', stem .. '.order')
+    redis.call('PERSIST', stem .. '.scores')
+  end
+end
+return {tostring(now), redis.call('ZRANGEBYSCORE', leases, '-inf', now, 'LIMIT', 0, ARGV[3])}
 """
 
 _REFRESH = """
-for _, tag in ipairs(cjson.decode(ARGV[4])) do
+for _, tag in ipairs(cjson.decode(ARGV[3])) do
   if belongs(tag, scores) then
     local score = math.max(now, redis.call('ZSCORE', index, tag))
     redis.call('ZADD', index, score, tag)
@@ -96,7 +109,7 @@ end
 
 _PRUNE = """
 local kept = {}
-for _, tag in ipairs(cjson.decode(ARGV[4])) do
+for _, tag in ipairs(cjson.decode(ARGV[3])) do
   if belongs(tag, scores) then table.insert(kept, tag) else remove(tag) end
 end
 delete_if_empty()
@@ -105,7 +118,7 @@ return kept
 
 _MOVE = """
 local old_order, old_scores = KEYS[7], KEYS[8]
-for _, tag in ipairs(cjson.decode(ARGV[4])) do
+for _, tag in ipairs(cjson.decode(ARGV[3])) do
   local place = redis.call('ZSCORE', old_order, tag)
   if place and belongs(tag, old_scores) then
     redis.call('ZADD', order, place, tag)
@@ -119,7 +132,7 @@ delete_if_empty()
 """
 
 _READ = """
-local expired_at, reader, reader_ttl, messages_max, bytes_max = unpack(ARGV, 4)
+local expired_at, reader, reader_ttl, messages_max, bytes_max = unpack(ARGV, 3)
 delete_if_empty()
 if not had_expired(expired_at) then return false end
 if (redis.call('GET', restorer) or reader) ~= reader then return false end
@@ -147,10 +160,10 @@ return batch
 
 # A message is in its queues before it leaves kombu's tables, so that an error loses nothing.
 _RESTORE = """
-local expired_at, push = ARGV[4], ARGV[5]
+local expired_at, push = ARGV[3], ARGV[4]
 if not had_expired(expired_at) then return {} end
 local done = {}
-for _, message in ipairs(cjson.decode(ARGV[6])) do
+for _, message in ipairs(cjson.decode(ARGV[5])) do
   local tag, text, queues = unpack(message)
   if belongs(tag, scores) then
     for _, queue in ipairs(queues) do redis.call(push, queue, text) end
@@ -211,35 +224,23 @@ class LeaseStore:
     """
 
     def __init__(self, channel: Any) -> None:
-        import redis  # only workers with this broker have the package
-
         self.visibility_timeout_s = float(channel.visibility_timeout)
         #: The error for a command that Redis has received and refused.
         self.ResponseError: type[Exception] = channel.ResponseError
         self._channel = channel
         self._prefix: str = channel.global_keyprefix or ""
-        self._unacked: str = self._prefix + channel.unacked_key
-        self._index: str = self._prefix + channel.unacked_index_key
-        # Not kombu's client, which adds the prefix only to the first key of a script.
-        self._client: Any = redis.Redis(connection_pool=channel.pool)
+        self._client = unprefixed_client(channel)
         sources = _ADD, _RENEW, _REFRESH, _PRUNE, _MOVE, _READ, _RESTORE
-        self._scripts = {source: self._client.register_script(_PRELUDE + source) for source in sources}
+        self._scripts = {source: self._client.register_script(PRELUDE + source) for source in sources}
 
     def disconnect(self) -> None:
         self._client.connection_pool.disconnect()
 
-    def let_closed_channel_acknowledge(self) -> None:
-        """Give the channel its connection pool back, for the tasks that are still running.
-
-        Otherwise their acknowledgements raise an error that ends the worker (Celery 5.7), and the tasks run again.
-        """
-        self._channel._pool = self._client.connection_pool
-
     # --- A worker's own lease -----------------------------------------------------------------------------------------------------
 
-    def add(self, lease: Lease, tag: str, place: int) -> None:
-        """Add a message that has just arrived, and renew the lease.  `place` orders its messages."""
-        self._run(_ADD, lease, tag, place)
+    def add(self, lease: Lease, tag: str) -> None:
+        """Add a message that has just arrived, and renew the lease."""
+        self._run(_ADD, lease, tag, next_place())
 
     def renew(self, lease: Lease) -> tuple[float, list[Lease]]:
         """Renew the lease.  Return Redis's time, and leases that have expired."""
@@ -256,7 +257,7 @@ class LeaseStore:
 
     def move(self, old: Lease, new: Lease, tags: Sequence[str]) -> None:
         """Move those messages that still belong to the old lease, and renew the new one."""
-        self._run(_MOVE, new, json.dumps(tags), more_keys=self._keys_of(old))
+        self._run(_MOVE, new, json.dumps(tags), more_keys=_keys_of(self._channel, old))
 
     # --- An expired lease ---------------------------------------------------------------------------------------------------------
 
@@ -273,12 +274,10 @@ class LeaseStore:
         routes: dict[tuple[str, str], set[str]] = {}
         for tag, text in rows:
             payload, exchange, routing_key = json.loads(text)
-            payload["headers"] = {**(payload.get("headers") or {}), "redelivered": True}
-            payload["properties"]["delivery_info"]["redelivered"] = True
+            mark_redelivered(payload)
             if (exchange, routing_key) not in routes:
                 routes[exchange, routing_key] = self._route(exchange, routing_key)
-            priority = self._channel._get_message_priority(payload)
-            queues = [self._prefix + self._channel._q_for_pri(queue, priority) for queue in routes[exchange, routing_key]]
+            queues = keys_of_queues(self._channel, routes[exchange, routing_key], payload)
             batch.append(StoredMessage(tag.decode(), payload, queues))
         return batch
 
@@ -295,7 +294,7 @@ class LeaseStore:
 
     def give_way(self, lease: Lease) -> None:
         """Let another worker become the restorer of the lease."""
-        *_, restorer_key = self._keys_of(lease)
+        *_, restorer_key = _keys_of(self._channel, lease)
         self._client.delete(restorer_key)
 
     def _route(self, exchange: str, routing_key: str) -> set[str]:
@@ -310,17 +309,18 @@ class LeaseStore:
         return queues
 
     def _run(self, source: str, lease: Lease, *arguments: str | float, more_keys: Sequence[str] = ()) -> Any:
-        keys = [self._unacked, self._index, f"{self._unacked}.coord.leases", *self._keys_of(lease), *more_keys]
-        ttl_s = math.ceil(2 * (lease.period_s + self.visibility_timeout_s))
-        return self._scripts[source](keys, [str(lease), lease.period_s, ttl_s, *arguments])
-
-    def _keys_of(self, lease: Lease) -> list[str]:
-        return [f"{self._unacked}.coord.{lease.id}.{part}" for part in ("order", "scores", "restorer")]
+        keys = [*keys_of_prelude(self._channel, lease), *more_keys]
+        return self._scripts[source](keys, [str(lease), lease.period_s, *arguments])
 
 
-def keeps_unacknowledged(channel: Any) -> bool:
-    """Return whether kombu stores the unacknowledged messages of this channel in Redis."""
-    return bool(channel.ack_emulation)
+def keys_of_prelude(channel: Any, lease: Lease) -> list[str]:
+    unacked, index = keys_of_tables(channel)
+    return [unacked, index, f"{unacked}.coord.leases", *_keys_of(channel, lease)]
+
+
+def _keys_of(channel: Any, lease: Lease) -> list[str]:
+    unacked, _ = keys_of_tables(channel)
+    return [f"{unacked}.coord.{lease.id}.{part}" for part in ("order", "scores", "restorer")]
 
 
 def is_broadcast(message: Any) -> bool:

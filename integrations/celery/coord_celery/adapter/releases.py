@@ -50,6 +50,7 @@ OF_WORKERS = (
     "celery.worker.request:Request.time_start",
     "celery.worker.request:Request.worker_pid",
     "celery.worker.state:active_requests",
+    "celery.worker.state:maybe_shutdown",
     "celery.worker.state:requests",
     "celery.worker.state:reserved_requests",
     "celery.worker.state:task_ready",
@@ -60,26 +61,29 @@ OF_BEATS_WITH_REDIS = (
     "kombu.transport.redis:Channel._put",
     "kombu.transport.redis:Channel._put_fanout",
     "kombu.transport.redis:Channel.conn_or_acquire",
+    "kombu.transport.redis:Channel.pool",
 )
 #: A worker needs these if its broker is Redis.  `redis_fetching.py` checks its own, which only `coord_safe_redis` needs.
 OF_WORKERS_WITH_REDIS = (
     *OF_BEATS_WITH_REDIS,
+    "kombu.transport.redis:Channel._get_pool",
+    "kombu.transport.redis:Channel.ack_emulation",
+    "kombu.transport.redis:Channel.exchange_types",
+    "kombu.transport.redis:Channel.state",
+    "kombu.transport.redis:Channel.typeof",
     "kombu.transport.redis:QoS._remove_from_indices",
     "kombu.transport.redis:QoS.restore_by_tag",
     "kombu.transport.redis:QoS.restore_unacked",
+    "kombu.transport.redis:QoS.restore_visible",
 )
 #: `coord_redeliver_after` needs these.
 OF_REDELIVERY = (
     "celery.worker.request:Request._apply_result",
     "kombu.transport.redis:Channel._get_message_priority",
-    "kombu.transport.redis:Channel._pool",
     "kombu.transport.redis:Channel._q_for_pri",
-    "kombu.transport.redis:Channel.ack_emulation",
     "kombu.transport.redis:Channel.global_keyprefix",
     "kombu.transport.redis:Channel.keyprefix_queue",
-    "kombu.transport.redis:Channel.pool",
     "kombu.transport.redis:Channel.sep",
-    "kombu.transport.redis:Channel.typeof",
     "kombu.transport.redis:Channel.unacked_index_key",
     "kombu.transport.redis:Channel.unacked_key",
     "kombu.transport.redis:Channel.visibility_timeout",

@@ -1,14 +1,13 @@
 """Renews a worker's lease on its messages.
 
-The consumer adds each message to the lease before its task can start.  A thread does all the rest, because the event loop stands
-still in a warm shutdown and while the solo pool runs a task.  It is a thread of the operating system, so that it also runs while a
-greenlet computes.
+Each message joins the lease before its task can start: the consumer adds it, unless the script of `coord_safe_redis` has.  A thread
+does all the rest, because the event loop stands still in a warm shutdown and while the solo pool runs a task.  It is a thread of
+the operating system, so that it also runs while a greenlet computes.
 
 After a lost connection, the worker takes a new lease, and moves to it the messages that Celery still has.  The old lease expires
 with the others, as if its worker had died.
 """
 
-import itertools
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -18,10 +17,12 @@ from queue import Empty
 from typing import Any, TypeVar
 
 from coord_celery.adapter.pools import Pool
+from coord_celery.adapter.redis_full import is_full, warn_full
 from coord_celery.adapter.redis_leases import BATCH_MESSAGES_MAX, Lease, LeaseStore, is_broadcast
+from coord_celery.adapter.redis_scripts import taken_at
 from coord_celery.adapter.request import has_started, is_result_awaited, is_running, was_given_to_pool
 from coord_celery.connections import TIMEOUT_S
-from coord_celery.messages import REDELIVERIES_HEADER
+from coord_celery.messages import RECEIVED, REDELIVERIES_HEADER
 from coord_celery.pool.shared_state import Renewals
 from coord_celery.redelivery.restoring import Restorer
 from coord_celery.throttled_log import ThrottledLog
@@ -61,7 +62,6 @@ class Renewer:
         self._lease = Lease.new(worker, period_s)
         self._renewals = renewals
         self._pool = pool
-        self._places = itertools.count()
         self._arrivals: deque[_Delivery] = deque()
         self._log = ThrottledLog()
         self._stop_requests: SimpleQueue[bool] = SimpleQueue()
@@ -72,6 +72,11 @@ class Renewer:
         self._acknowledged: deque[str] = deque(maxlen=_ACKNOWLEDGED_MAX)
         self._restorer = Restorer(self._lease.id)
         self._renewed_s = 0.0
+
+    @property
+    def lease(self) -> Lease:
+        """The lease for the messages of the present connection."""
+        return self._lease
 
     def on_connected(self, consumer_store: LeaseStore, thread_store: LeaseStore) -> None:
         """Use these connections from now on.  The first call raises `ResponseError` if Redis refuses the scripts."""
@@ -85,7 +90,6 @@ class Renewer:
     def on_connection_lost(self) -> None:
         if self._thread is None:  # the worker was never connected
             return
-        self._consumer_store.let_closed_channel_acknowledge()
         self._renewals.record_lapse()
         self._lease = Lease.new(self._lease.worker, self._lease.period_s)
 
@@ -102,11 +106,20 @@ class Renewer:
         if is_broadcast(request.message):
             return
         delivery = _Delivery(request, str(request.message.delivery_tag), self._lease, time.monotonic())
-        try:
-            self._consumer_store.add(delivery.lease, delivery.tag, next(self._places))
-        except Exception as error:  # noqa: BLE001 - redis-py is optional, so its errors cannot be named here
-            self._log.warning("task %s was not added to the lease, so its visibility timeout applies: %s", request.id, error)
+        leased_at = taken_at(request.message)
+        if leased_at is None:
+            self._add(delivery)
+        elif RECEIVED in request.request_dict:
+            request.request_dict[RECEIVED] = leased_at  # `copies.py` must see each late renewal since then
         self._arrivals.append(delivery)
+
+    def _add(self, delivery: _Delivery) -> None:
+        try:
+            self._consumer_store.add(delivery.lease, delivery.tag)
+        except Exception as error:  # noqa: BLE001 - redis-py is optional, so its errors cannot be named here
+            self._log.warning(
+                "task %s was not added to the lease, so its visibility timeout applies: %s", delivery.request.id, error
+            )
 
     def stop(self) -> None:
         """Stop renewing.  Messages that kombu could not give back stay in the lease until it expires."""
@@ -132,7 +145,10 @@ class Renewer:
                 self._restorer.restore_batch(store)
             except Exception as error:  # noqa: BLE001 - the thread must outlive each error
                 self._restorer.on_unreachable()
-                self._log.warning("this worker cannot renew the lease on its messages in Redis, and keeps trying: %s", error)
+                if is_full(error):
+                    warn_full()
+                else:
+                    self._log.warning("this worker cannot renew the lease on its messages in Redis, and keeps trying: %s", error)
 
         self._restorer.stop()
         with suppress(Exception):  # then the lease expires, and another worker deletes it

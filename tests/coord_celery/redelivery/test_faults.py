@@ -1,0 +1,155 @@
+"""Real workers go on when Redis is full, restarts or freezes, and they keep their messages."""
+
+import celery
+import pytest
+from kombu import Exchange, Queue
+
+from tests.coord_celery.redelivery.conftest import HAS_SAFE_REDIS, PERIOD_S, POOLS, logged, names, send, wait_for
+from tests.support.waiting import until
+
+needs_safe_redis = pytest.mark.skipif(not HAS_SAFE_REDIS, reason="coord_safe_redis needs kombu 5.7")
+
+FULL = "Redis is full"
+
+
+def wait_refused(broker, count):
+    """Wait until Redis has refused so many more commands."""
+
+    def refused():
+        return broker.client.info("stats")["total_error_replies"]
+
+    goal = refused() + count
+    until(lambda: refused() >= goal, "the worker keeps trying", poll_s=0.1)
+
+
+@needs_safe_redis
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("period_s", [PERIOD_S, None])
+def test_worker_acknowledges_requeues_and_waits_while_redis_is_full(make_shop, broker, pool, period_s):
+    shop = make_shop(coord_safe_redis=True, coord_redeliver_after=period_s, transport={"global_keyprefix": "shop:"})
+    shop.start_worker("-P", pool, "-c", "4")
+    gate = shop.gate()
+    tasks = ["requeued"] if pool == "solo" else ["requeued", "late", "singleton"]
+    for task in tasks:
+        send(shop, task, task, gate)
+    wait_for(shop, "start", *tasks)
+
+    broker.make_full()
+    wait_refused(broker, 0 if pool == "solo" else 8)
+    shop.open_gate(gate)
+    until(lambda: not broker.client.exists("shop:unacked"), "the worker acknowledges and requeues")
+    wait_refused(broker, 8)
+    assert broker.client.llen(f"shop:{shop.app.conf.task_default_queue}") == 1
+
+    broker.make_room()
+    broker.wait_empty()
+    assert sorted(names(shop, "end")) == sorted([*tasks, "requeued"])
+    assert len(logged(shop, FULL)) == 1
+    assert not logged(shop, "trying again") + logged(shop, "keeps trying") + logged(shop, "ERROR") + logged(shop, "CRITICAL")
+
+
+@needs_safe_redis
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_worker_stops_starts_and_reconnects_while_redis_is_full(make_shop, broker, pool):
+    shop = make_shop(coord_safe_redis=True)
+    queue = shop.app.conf.task_default_queue
+    old = shop.start_worker("-P", pool, "-c", "1")
+    send(shop, "late", "countdown", countdown=3600)
+    broker.wait_leased(1)
+    broker.make_full()
+    old.process.terminate()
+    assert old.process.wait(90) == 0
+    assert broker.client.llen(queue) == 1
+
+    new, stopped = (shop.start_worker("-P", pool, "-c", "1", ready=False) for _ in range(2))
+    until(lambda: FULL in new.log.read_text() and FULL in stopped.log.read_text(), "the new workers wait")
+    stopped.process.terminate()
+    assert stopped.process.wait(90) == 0
+    broker.make_room()
+    broker.wait_leased(1)
+
+    broker.make_full()
+    broker.client.client_kill_filter(_type="normal", skipme=True)
+    until(lambda: "Connection to broker lost" in new.log.read_text(), "the worker reconnects")
+    wait_refused(broker, 8)
+    broker.make_room()
+    send(shop, "late", "next")
+    wait_for(shop, "end", "next")
+    assert not logged(shop, "Frequent restarts")
+
+
+@needs_safe_redis
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", POOLS)
+def test_worker_continues_if_a_full_redis_refuses_results_and_replies(make_shop, broker, pool):
+    shop = make_shop(coord_safe_redis=True, result_backend=broker.url)
+    worker = shop.start_worker("-P", pool, "-c", "2")
+    Queue("replies", Exchange("replies"), "replies").declare(channel=shop.app.connection_for_write().default_channel)
+    gate = shop.gate()
+    shop.app.send_task("singleton", ("running", gate)).forget()
+    wait_for(shop, "start", "running")
+    broker.make_full()
+    shop.open_gate(gate)
+    until(lambda: logged(shop, "command not allowed"), "the result is refused")
+    with shop.app.producer_or_acquire() as producer:
+        exchange = shop.app.control.mailbox.exchange
+        ping = {"method": "ping", "arguments": {}, "reply_to": {"exchange": "replies", "routing_key": "replies"}}
+        producer.publish(ping, exchange=exchange, declare=[exchange])
+    if pool != "solo":  # there, the result's error has already made the worker reconnect
+        until(lambda: logged(shop, "Control command error"), "the reply is refused")
+    wait_refused(broker, 4)
+
+    broker.make_room()
+    send(shop, "late", "next")
+    wait_for(shop, "end", "next")
+    assert worker.process.poll() is None
+
+
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
+@pytest.mark.parametrize("has_settings", [False, True])
+def test_running_tasks_acknowledge_and_requeue_after_a_restart(make_shop, broker, pool, has_settings):
+    if pool == "prefork" and celery.VERSION < (5, 6):
+        pytest.skip("Celery 5.5 forgets the tasks of its pool processes")
+    shop = make_shop(
+        coord_redeliver_after=3600 if has_settings else None,
+        coord_safe_redis=has_settings and HAS_SAFE_REDIS,
+        task_default_exchange="media",
+        task_default_exchange_type="topic",
+        task_default_routing_key="video.*",
+    )
+    worker = shop.start_worker("-P", pool, "-c", "3")
+    gate = shop.gate()
+    for task in ("late", "requeued"):
+        send(shop, task, task, gate, exchange="media", routing_key="video.encode")
+    wait_for(shop, "start", "late", "requeued")
+    broker.stop()
+    until(lambda: logged(shop, "Cannot connect"), "the worker has closed its channel")
+    broker.start()
+    send(shop, "late", "next")
+    wait_for(shop, "end", "next")
+
+    shop.open_gate(gate)
+    until(lambda: names(shop, "end").count("requeued") == 2, "the requeued task runs again")
+    until(lambda: not broker.client.exists("unacked"), "all messages are acknowledged")
+    assert names(shop, "end").count("late") == 1
+    assert worker.process.poll() is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_safe", sorted({False, HAS_SAFE_REDIS}))
+def test_worker_takes_the_next_task_after_an_acknowledgement_has_timed_out(make_shop, broker, is_safe):
+    transport = {"socket_timeout": 5, "unacked_restore_interval": 3600}
+    shop = make_shop(transport=transport, worker_prefetch_multiplier=1, coord_safe_redis=is_safe)
+    shop.start_worker("-c", "1")
+    gate = shop.gate()
+    send(shop, "late", "first", gate)
+    wait_for(shop, "start", "first")
+    broker.freeze()
+    shop.open_gate(gate)
+    until(lambda: logged(shop, "Couldn't ack"), "the acknowledgement times out")
+    broker.thaw()
+    send(shop, "late", "next")
+    wait_for(shop, "end", "next")
