@@ -58,8 +58,8 @@ PROCESSES ?= $(shell $(PYTHON) -c 'import os; print(min(2 * os.cpu_count(), 8))'
 PARALLEL = -n $(PROCESSES) --dist loadgroup --max-worker-restart 2
 
 .PHONY: help setup setup-more demo airflow-demo test test-commit test-more test-versions test-all $(PARTS) fmt check sim bench \
-        bench-celery bench-day bench-peers docs build blocking deps deps-more lint types airflow-types macos-types quick-tests \
-        quick-airflow-tests longer-tests longer-airflow-tests short-lowest short-pythons short-airflow
+        bench-celery bench-day bench-faults bench-peers docs build blocking deps deps-more lint types airflow-types macos-types \
+        quick-tests quick-airflow-tests longer-tests longer-airflow-tests short-lowest short-pythons short-airflow
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 19
@@ -208,6 +208,7 @@ test-bench: setup deps ## run each benchmark briefly, to see that it works
 	$(BIN)/python -m bench.waiting --warm-up 10 --keys 10
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5'
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --production'
+	@$(MAKE) --no-print-directory bench-faults OPTIONS='--fault none --jobs 3'
 
 mutants: setup deps-more ## put known bugs back in and check that the tests find them: BUG=n tries one
 	$(BIN)/python -m tests.mutants $(if $(BUG),--bug $(BUG))
@@ -246,6 +247,9 @@ bench-celery: setup deps ## compare the speed of Celery tasks with celery-single
 
 bench-day: setup deps ## run an ordinary day of a Celery application; ten minutes for each of TARGETS="old.whl ."
 	$(BIN)/python -m bench.day --install $(OPTIONS) $(TARGETS)
+
+bench-faults: setup deps ## compare Celery with and without coord while Redis or a worker fails; twenty minutes
+	$(BIN)/python -m bench.faults $(OPTIONS) $(TARGET)
 
 bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; ten minutes
 	$(BIN)/python -m bench.peers

@@ -7,6 +7,7 @@
 - `processes`: CPU time of processes, from /proc.
 - `peers`: coord compared with etcd, ZooKeeper, Redis and NATS in the same rounds, or measured alone.
 - `day`: an ordinary Celery application with all features together, to compare releases.
+- `faults`: Celery with and without coord, while Redis or a worker fails.
 - `reports`: what it costs the cluster that Celery's workers report their outcomes.
 - `client`, `turns`, `apply`: the client, the loops of the nodes, and the state machine, each alone.
 - `ways`: which functions the client runs for a lock.

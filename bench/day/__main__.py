@@ -107,7 +107,9 @@ def _say(text: str) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.day", description=__doc__)
-    parser.add_argument("targets", metavar="TARGET", type=Path, nargs="*", default=[TREE], help="wheel or checkout (default: this)")
+    parser.add_argument(
+        "targets", metavar="TARGET", type=release.parse_target, nargs="*", default=[TREE], help="wheel or checkout (default: this)"
+    )
     parser.add_argument("--broker", choices=_BROKERS, default="redis", help="default: %(default)s")
     parser.add_argument("--minutes", type=float, default=10, help="how long calls are sent (default: %(default)s)")
     parser.add_argument("--production", action="store_true", help="use the recommended settings and acks_late; kill a worker")
@@ -115,11 +117,6 @@ def main() -> None:
     options = parser.parse_args()
     if options.minutes <= 0:
         parser.error("--minutes must be more than 0")
-    for target in options.targets:
-        is_wheel = target.suffix == ".whl" and target.is_file()
-        is_checkout = (target / "coord_core").is_dir()
-        if not (is_wheel or is_checkout):
-            parser.error(f"{target} is neither a wheel nor a checkout of coord")
     if options.install and options.broker == "rabbitmq":
         deps.install({"rabbitmq-server": deps.MORE["rabbitmq-server"]})
 

@@ -3,6 +3,7 @@
 All other packages, such as Celery, are those of this Python.  So only coord differs between the columns of the table.
 """
 
+import argparse
 import os
 import shutil
 import subprocess
@@ -26,6 +27,15 @@ def clean_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COORD_", "CELERY_"))}
 
 
+def parse_target(argument: str) -> Path:
+    target = Path(argument)
+    is_wheel = target.suffix == ".whl" and target.is_file()
+    is_checkout = (target / "coord_core").is_dir()
+    if not (is_wheel or is_checkout):
+        raise argparse.ArgumentTypeError(f"{target} is neither a wheel nor a checkout of coord")
+    return target
+
+
 def install(target: Path, *, folder: Path) -> Release:
     home = folder / "venv"
     venv.create(home, symlinks=True)
@@ -34,7 +44,8 @@ def install(target: Path, *, folder: Path) -> Release:
     subprocess.run([*pip, "--no-index", "--no-deps", "--no-build-isolation", "--target", packages, target.resolve()], check=True)
     # Python does not read the .pth files of a folder that is added in this way, and only those lead to this checkout.
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-    shutil.copytree(Path(__file__).parent, packages / "bench" / "day")
+    for benchmark in ("day", "faults"):
+        shutil.copytree(Path(__file__).parents[1] / benchmark, packages / "bench" / benchmark)
 
     python = home / "bin" / "python"
     version, *files = subprocess.check_output([python, "-c", _PROBE], cwd=folder, env=clean_environment(), text=True).splitlines()
