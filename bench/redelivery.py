@@ -1,6 +1,8 @@
-"""What `coord_redeliver_after` costs a plain Celery task that does nothing: `python -m bench.redelivery`.
+"""What the settings for Redis cost plain Celery tasks that do nothing: `python -m bench.redelivery`.
 
-Two workers take turns, one with the setting and one without.  Each gets a full queue at once, and works it off.
+Three workers take turns: plain Celery, one with only `coord_redeliver_after`, and one with the settings for production.  Each gets
+a full queue at once, and works it off.  Then it runs a chain in one of its four queues, and a chain that changes the queue at each
+step.
 """
 
 import argparse
@@ -15,20 +17,28 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import redis
-from celery import Celery
+from celery import Celery, chain
 from coord_celery import init_app
 
 from bench.cluster import Cluster
 from bench.peers.install import ROOT
 from bench.peers.redis import Redis
 from coord_core.system.parent_death import die_with_parent
+from tests.coord_celery.manual import production_settings
 
-#: The setting of each worker, by the name of its queue.
-_PERIODS = {"without": "", "with": "60"}
+#: The settings of each worker, by the name of its first queue.  A worker without settings does not have the plugin.
+_SETTINGS: dict[str, dict[str, object]] = {
+    "plain": {},
+    "lease": {"coord_redeliver_after": 60},
+    "production": production_settings("Redis"),
+}
+_CHAIN_LENGTH = 20
 _RUN_S_MAX = 120
 
-app = init_app(Celery("redelivery"))
-app.conf.update(coord_url=os.environ.get("COORD_URL"), coord_redeliver_after=os.environ.get("PERIOD") or None)
+app = Celery("redelivery")
+if settings := _SETTINGS[os.environ.get("WORKER", "plain")]:
+    app.conf.update(settings, coord_url=os.environ["COORD_URL"])
+    init_app(app)
 
 
 @app.task(name="nothing", shared=False)
@@ -36,12 +46,16 @@ def nothing() -> None:
     pass
 
 
+def queues_of(first: str) -> list[str]:
+    return [first, *(f"{first}-{number}" for number in range(3))]
+
+
 @contextmanager
 def worker(queue: str, coord_url: str) -> Iterator[None]:
     parent = os.getpid()
-    command = [sys.executable, "-m", "celery", "-q", "-A", __spec__.name, "worker", "-c", "8", "-Q", queue, "-n", queue]
-    command += ["-l", "error", "--without-mingle", "--without-gossip"]
-    environment = {**os.environ, "COORD_URL": coord_url, "PERIOD": _PERIODS[queue], "C_FORCE_ROOT": "1", "PYTHONWARNINGS": "ignore"}
+    command = [sys.executable, "-m", "celery", "-q", "-A", __spec__.name, "worker", "-c", "8", "-n", queue]
+    command += ["-Q", ",".join(queues_of(queue)), "-l", "error", "--without-mingle", "--without-gossip"]
+    environment = {**os.environ, "COORD_URL": coord_url, "WORKER": queue, "C_FORCE_ROOT": "1", "PYTHONWARNINGS": "ignore"}
     with subprocess.Popen(
         command, env=environment, stdout=subprocess.DEVNULL, preexec_fn=lambda: die_with_parent(parent)
     ) as process:
@@ -63,6 +77,16 @@ def tasks_a_second(store: redis.Redis, queue: str, count: int) -> float:
     return count / (time.monotonic() - began_s)
 
 
+def chain_s(store: redis.Redis, queues: list[str]) -> float:
+    """Return how long a chain takes whose steps use these queues in rotation."""
+    steps = [nothing.si().set(queue=queues[number % len(queues)]) for number in range(_CHAIN_LENGTH)]
+    began_s = time.monotonic()
+    chain(*steps, nothing.si().set(queue="unread")).delay()
+    if store.brpop(["unread"], _RUN_S_MAX) is None:
+        raise TimeoutError(f"the chain has not ended within {_RUN_S_MAX} s")
+    return time.monotonic() - began_s
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.redelivery", description=__doc__)
     parser.add_argument("--rounds", type=int, default=21)
@@ -73,16 +97,20 @@ def main() -> None:
         server = stack.enter_context(Redis(Path(stack.enter_context(TemporaryDirectory(prefix="coord-redelivery-"))), ROOT))
         cluster = stack.enter_context(Cluster(1))
         url = os.environ["CELERY_BROKER_URL"] = f"redis://{server.servers[0]}/0"
-        store = redis.Redis.from_url(url)
-        for queue in _PERIODS:
+        store = redis.Redis.from_url(url, socket_timeout=None)
+        for queue in _SETTINGS:
             stack.enter_context(worker(queue, cluster.url))
             tasks_a_second(store, queue, options.count)  # warm-up
-        rounds = [{queue: tasks_a_second(store, queue, options.count) for queue in _PERIODS} for _ in range(options.rounds)]
+        rounds = [{queue: tasks_a_second(store, queue, options.count) for queue in _SETTINGS} for _ in range(options.rounds)]
 
-    for queue in _PERIODS:
-        print(f"{queue} the setting: {statistics.median(rates[queue] for rates in rounds):.0f} tasks a second")
-    ratios = [rates["with"] / rates["without"] for rates in rounds]
-    print(f"ratio: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+        print("| worker | tasks a second | ratio | chain | chain across queues |\n|---|---|---|---|---|")
+        for queue in _SETTINGS:
+            rate = statistics.median(rates[queue] for rates in rounds)
+            ratios = [rates[queue] / rates["plain"] for rates in rounds]
+            ratio = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+            within_s = statistics.median(chain_s(store, [queue]) for _ in rounds)
+            across_s = statistics.median(chain_s(store, queues_of(queue)) for _ in rounds)
+            print(f"| {queue} | {rate:.0f} | {ratio} | {within_s:.2f} s | {across_s:.2f} s |")
 
 
 if __name__ == "__main__":
