@@ -46,7 +46,8 @@ _REQUIRED_ATTRIBUTES = (
 WAIT_S = 0.25
 #: For this many seconds after a message, the waits are shorter: they grow from `WAIT_S_MIN` to `WAIT_S`.
 RECENT_S = 2.0
-WAIT_S_MIN = 0.005
+#: Redis can round 0.001 down to 0, which means for ever.  A quiet Redis ends waits only `hz` times a second, by default 10.
+WAIT_S_MIN = 0.002
 
 #: Tests whether Redis supports scripts and LMOVE, and changes nothing.  KEYS: a queue.
 _PROBE_SCRIPT = "redis.call('LMOVE', KEYS[1], KEYS[1], 'RIGHT', 'RIGHT')"

@@ -16,6 +16,7 @@ from celery import Celery
 from msgspec.structs import replace
 
 from coord_celery import connections
+from coord_celery.adapter.redis_full import warn_full
 from coord_celery.definition.limit import limits_of, rate_text
 from coord_celery.paths import app_path, task_prefixes
 from coord_celery.reports.outcomes import text_of
@@ -392,7 +393,9 @@ class QueueWatch(Watch):
             return
         if not _is_up_to_date(former, report):
             self._client.value(report_path(self._app.main)).set(msgspec.json.encode(report), APP_KEPT_S)
-        if report.broker_error:
+        if report.broker_error == "OutOfMemoryError":  # no other worker could measure them either
+            warn_full()
+        elif report.broker_error:
             raise BrokerUnavailable(report.broker_error)
 
     def _run(self, log: ThrottledLog, on_failure: Callable[[], None]) -> None:
