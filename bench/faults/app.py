@@ -5,10 +5,11 @@ import logging
 import os
 import threading
 import time
+from typing import Any
 
-from celery import Celery, current_task
+from celery import Celery, current_task, signals
 
-from bench.day.journal import Call, Ended, Started, append
+from bench.day.journal import Call, Ended, Received, Started, append
 from bench.faults import plan
 
 app = Celery(plan.APP_NAME)
@@ -23,6 +24,12 @@ def work(name: str, duration_s: float) -> None:
     time.sleep(duration_s)
     append(Ended(name, start_s=start_s, end_s=time.time()))
 
+
+def record_receipt(request: Any, **_: Any) -> None:
+    append(Received(request.id, worker=request.hostname, at_s=time.time()))
+
+
+signals.task_received.connect(record_receipt)
 
 if "COORD_URL" in os.environ:
     from coord_celery import init_app, limited_task, singleton_task

@@ -96,7 +96,7 @@ class Cell:
             time.sleep(max(0, first_call_s + plan.FAULT_AT_S - time.time()))
             fault_s = time.time()
             states = outcome.count_states(self.journal(), now_s=fault_s)
-            logger.info("%s: calls at the fault: %s, of which %d are parked", self.name, states, len(self._parked()))
+            logger.info("%s: calls at the fault: %s; parked: %d", self.name, states, len(self._parked()))
             self._strike()
             append(Period("fault", start_s=fault_s, end_s=time.time()), self.folder / JOURNAL)
 

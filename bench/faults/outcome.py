@@ -74,7 +74,7 @@ def _overlapping(journal: Journal, *, has_limits: bool) -> set[str]:
     # The locks come from the plan, because a call can run although its publish has failed.
     own_locks, limits = [], []
     for call in plan.calls():
-        if call.kind in ("singleton", *plan.PERMITS):
+        if call.kind in plan.KINDS_WITH_LOCK:
             own_locks.append(Call(call.name, call.kind, sent_s=0, lock=call.name))
         if call.kind in plan.PERMITS:
             limits.append(Call(call.name, call.kind, sent_s=0, lock=call.kind, permits=plan.PERMITS[call.kind]))

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 APP_NAME = "shop"
 KINDS = ("plain", "singleton", "limit_1", "limit_3", "rate")
 PERMITS = {"limit_1": 1, "limit_3": 3}
+KINDS_WITH_LOCK = ("singleton", *PERMITS)
 #: Seconds after the first call.
 FAULT_AT_S = 4
 
