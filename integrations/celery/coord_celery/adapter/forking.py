@@ -20,7 +20,7 @@ def renew_locks_after_forks() -> None:
 
 
 def _renew_locks() -> None:
-    for owner in _with_subclasses(set(_classes_of_packages())):
+    for owner in _with_subclasses(_classes_of_packages()):
         for attribute in vars(owner).values():
             if issubclass(type(attribute), cached_property) and hasattr(attribute, "lock"):
                 attribute.lock = type(attribute.lock)()  # gevent and eventlet have another class of locks
@@ -35,10 +35,13 @@ def _classes_of_packages() -> Iterator[type]:
                 yield value
 
 
-def _with_subclasses(classes: set[type]) -> set[type]:
+def _with_subclasses(classes: Iterator[type]) -> set[type]:
     """Return the classes and all that derive from them, such as a program's own transport."""
     found: set[type] = set()
-    while classes:
-        found |= classes
-        classes = {subclass for each in classes for subclass in type.__subclasses__(each)} - found
+    pending = list(classes)
+    while pending:
+        each = pending.pop()
+        if each not in found:
+            found.add(each)
+            pending.extend(type.__subclasses__(each))
     return found
