@@ -18,7 +18,7 @@ from celery import bootsteps
 from celery.exceptions import ImproperlyConfigured
 
 from coord_celery import callbacks
-from coord_celery.adapter.pools import Pool, pool_of, slots_of
+from coord_celery.adapter.pools import Pool, is_forked, pool_of, slots_of
 from coord_celery.adapter.releases import check_worker
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first
@@ -28,6 +28,7 @@ from coord_celery.pool import programs, time_limits
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.pool.deferred_acks import AckPipe
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
+from coord_celery.pool.visibility import hidden_pool_error, is_pool_hidden
 from coord_celery.reports.activity import Activity
 from coord_celery.reports.configuration import ConfigurationReport
 from coord_celery.reports.outcomes import Batch
@@ -36,11 +37,13 @@ from coord_celery.running.unstarted import on_revoke_received
 from coord_celery.setting_names import real_name
 from coord_celery.settings import Settings
 from coord_celery.signing import warn_of_unsigned
+from coord_celery.tasks.task import GuardedTask
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.greenlet_session import GreenletSession
 from coord_celery.worker.membership import Membership, WorkerInfo
 from coord_celery.worker.session import WorkerSession
+from coord_celery.workflows.starter import Starter
 from coord_core.system import pidfds
 from coord_core.system.greenlets import patched_by
 
@@ -98,7 +101,10 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         session.on_open = self.membership.join_later
         if self._shared_state is not None:
             self._child_monitor = ChildMonitor(self._shared_state, session)
-            self._child_monitor.fork_watchdog()
+            watchdog_pid = self._child_monitor.fork_watchdog()
+            if is_pool_hidden(watchdog_pid, is_pool_forked=is_forked(worker)):
+                _refuse_guarded_tasks(worker)
+                self._shared_state.mark_pool_hidden()
         self._dispatcher = TaskDispatcher(worker.app, session)
         self._link.become_main_process(self._shared_state)
         worker.coord = self
@@ -194,6 +200,13 @@ def _new_shared_state(margin_s: float) -> SharedState:
     shared_state = SharedState.create(Path(tempfile.mkdtemp(prefix="coord-celery-")), margin_ns=int(margin_s * 1e9))
     os.environ[STATE_VARIABLE] = str(shared_state.path)
     return shared_state
+
+
+def _refuse_guarded_tasks(worker: Any) -> None:
+    """Every app has the starter, and any task can be a step.  So workflows fail only when they reach a hidden pool process."""
+    for task in worker.app.tasks.values():
+        if isinstance(task, GuardedTask) and not isinstance(task, Starter):
+            raise hidden_pool_error(task.name)
 
 
 def _check_pidfds() -> None:

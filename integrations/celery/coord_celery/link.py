@@ -171,6 +171,11 @@ class AppLink:
             return self._open_shared_state().renewals()
         return self._renewals
 
+    @property
+    def is_hidden(self) -> bool:
+        """Whether this is a pool process that its worker cannot see (`pool/visibility.py`)."""
+        return self.role is Role.POOL_PROCESS and self._open_shared_state().is_pool_hidden()
+
     def _open_shared_state(self) -> SharedState:
         if self._shared_state is None:  # a spawned pool process
             self._shared_state = SharedState(Path(os.environ[STATE_VARIABLE]))

@@ -4,6 +4,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Any
 
+import billiard
 from celery.exceptions import ImproperlyConfigured
 
 
@@ -38,6 +39,13 @@ def pool_of(worker: Any) -> Pool:
         f"coord_celery does not know the pool {kind.__module__}:{kind.__name__}, so it cannot protect tasks there; "
         "use --pool prefork, threads, solo, gevent or eventlet"
     )
+
+
+def is_forked(worker: Any) -> bool:
+    """Return whether the processes of a prefork pool will be forks of the main process."""
+    if getattr(worker, "pool_start_method", "fork") != "fork":  # Celery 5.5 does not have this setting
+        return False
+    return billiard.get_start_method(allow_none=True) in (None, "fork")
 
 
 def slots_of(worker: Any) -> int:

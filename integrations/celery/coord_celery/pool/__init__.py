@@ -4,6 +4,7 @@
 - `watchdog`: stops pool processes before their lease ends.
 - `programs`: finds and kills the programs that a run has started.
 - `processes`: signals a process through a pidfd.
+- `visibility`: finds out whether /proc hides the pool processes from their worker.
 - `deferred_acks`: lets a pool process have its message acknowledged when its task starts.
 - `arrival_order`: lets tasks request their lock in the order of their arrival.
 - `time_limits`: tells a pool process how long its task may take.

@@ -44,6 +44,8 @@ _FILE_NAME = "state"
 
 class _Header(IntEnum):
     MAGIC = 0
+    #: 1 if the main process cannot see the pool processes in /proc.
+    IS_POOL_HIDDEN = 1
     SESSION = 2
     LEASE_END_NS = 3
     MARGIN_NS = 4
@@ -206,6 +208,13 @@ class SharedState:
     def is_of_cluster(self, cluster_id: str) -> bool:
         """Return whether the session may be one of this cluster.  Other clusters have sessions with the same number."""
         return self._words[_Header.CLUSTER] in (0, zlib.crc32(cluster_id.encode()))
+
+    def mark_pool_hidden(self) -> None:
+        """Main process: write that it cannot see the pool processes, before it starts them."""
+        self._words[_Header.IS_POOL_HIDDEN] = 1
+
+    def is_pool_hidden(self) -> bool:
+        return bool(self._words[_Header.IS_POOL_HIDDEN])
 
     def renewals(self) -> Renewals:
         return Renewals(self._words[_Header.RENEWALS : _Header.RENEWALS + _Renewal.LENGTH])

@@ -37,6 +37,7 @@ from coord_celery.errors import LockLost
 from coord_celery.link import Role
 from coord_celery.messages import OBSERVED
 from coord_celery.pool.shared_state import LeaseFence
+from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.pool.watchdog import LOST_SIGNAL
 from coord_celery.running import admission, direct_calls, ending, finish, interruptions
 from coord_celery.running.decide import Action, fail
@@ -405,6 +406,8 @@ def _check_pool(task: Guarded, task_id: str | None) -> None:
         raise _unsupported_worker(task, "this worker's pool has a tracer that runs tasks in another thread than Celery's would")
     if task.request.get(DELIVERY) is not None and task._coord_link.role is Role.PRODUCER:  # no worker would notice its death
         raise _unsupported_worker(task, "this worker's pool runs tasks in processes that Celery has not started")
+    if task._coord_link.is_hidden:
+        raise hidden_pool_error(task.name)
 
 
 def _is_called_by_own_strategy(task: Guarded) -> bool:

@@ -47,9 +47,10 @@ class ChildMonitor:
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="coord-child-monitor", daemon=True)
 
-    def fork_watchdog(self) -> None:
-        """Fork the watchdog.  Make the first call before the pool forks and before the plugin starts threads."""
+    def fork_watchdog(self) -> int:
+        """Fork the watchdog; return its pid.  Make the first call before the pool forks and before the plugin starts threads."""
         self._watchdog_pid = watchdog.start(self._shared_state, kills_programs=self._session.settings.kills_programs)
+        return self._watchdog_pid
 
     def start(self) -> None:
         self._thread.start()

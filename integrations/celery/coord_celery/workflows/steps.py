@@ -22,6 +22,7 @@ from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.pool import arrival_order
+from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.running import finish, runner
 from coord_celery.running.decide import requeue
 from coord_celery.running.results import stored_state
@@ -136,6 +137,8 @@ def _admit_step(task: Task, holding: Holding, request: dict[str, Any]) -> Tracer
         holding.comes_again = True
         tracer = _build_substitute_tracer(task, partial(_requeue_step, CoordUnavailable(holding.run.path, None, str(error))))
         return _with_details(tracer, Details(not_run=True, comes_again=True, reason=str(error)))
+    if task.app.coord_link.is_hidden:  # only now, because a copy must not fail a step that runs elsewhere
+        return _build_substitute_tracer(task, partial(_fail_step, hidden_pool_error(task.name), request))
     request[TOKEN] = holding.run.token
     mark_replacements(task)
     return None
@@ -168,7 +171,7 @@ def _with_details(tracer: Tracer, details: Details) -> Tracer:
     return lambda *call: outcome if error_of(outcome := tracer(*call)) is not None else attach(outcome, details)
 
 
-def _fail_step(error: LockLost, facts: dict[str, Any], task: Task) -> NoReturn:
+def _fail_step(error: Exception, facts: dict[str, Any], task: Task) -> NoReturn:
     if stored_state(task, task.request.id) in states.READY_STATES:
         duplicates.drop(facts, task)
     abandon(task.app, facts, states.FAILURE, error)
