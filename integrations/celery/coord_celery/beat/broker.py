@@ -14,6 +14,7 @@ from kombu.messaging import Producer
 
 from coord_celery import connections
 from coord_celery.adapter.broker_errors import is_denied
+from coord_celery.adapter.redis_sentinel import MasterCheck
 from coord_celery.beat.published_once import PublishedOnce
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.errors import DuplicateTask
@@ -45,6 +46,7 @@ class BrokerConnection:
         self._producer: Producer | None = None
         self._timeout_s = settings.publish_ms / 1000
         self._published_once = PublishedOnce(settings.schedule)
+        self._master_check = MasterCheck()
         #: The options with which to publish a task.
         self.options: dict[str, Any] = {"confirm_timeout": self._timeout_s}
         #: Whether the broker accepts each task only once.  Otherwise the next beat may publish a task again.
@@ -57,6 +59,7 @@ class BrokerConnection:
         """
         producer = self.producer()
         if connections.driver_of(producer.connection) == "redis":
+            self._master_check.follow_master(producer.channel)  # not for each task: the master must know this beat
             self._published_once.start(producer.channel, cluster_id)
             self.deduplicates = self._published_once.is_possible
 

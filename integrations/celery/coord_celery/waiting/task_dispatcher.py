@@ -26,6 +26,7 @@ from kombu.messaging import Producer
 
 from coord_celery import connections
 from coord_celery.adapter.broker_errors import is_denied, is_outage, is_permanent
+from coord_celery.adapter.redis_sentinel import MasterCheck
 from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
 from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, top_priority
 from coord_celery.paths import app_path
@@ -103,6 +104,7 @@ class TaskDispatcher:
         self._app = app
         self._session = session
         self._front = FrontWriter()
+        self._master_check = MasterCheck()
         #: The dispatcher has its own broker connection, because the worker's belongs to the event loop.
         self._producer = self._new_producer()
         self._log = ThrottledLog()
@@ -304,6 +306,8 @@ class TaskDispatcher:
         was_open = connection.connected
         try:
             connections.connect(connection)
+            if connections.driver_of(connection) == "redis":
+                self._master_check.follow_master(self._producer.channel)
         except Exception as error:
             self._reset_connection()
             self._rejected = None
