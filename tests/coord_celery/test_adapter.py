@@ -41,6 +41,7 @@ METHODS = {
     "Channel._get_message_priority": "(self, message, reverse=False)",
     "Channel._get_pool": "(self, asynchronous=False)",
     "Channel.typeof": "(self, exchange, default='direct')",
+    "QoS.reject": "(self, delivery_tag, requeue=False)",
     "QoS.ack": "(self, delivery_tag)",
     "Channel._q_for_pri": "(self, queue, pri)",
     "Channel._put": "(self, queue, message, **kwargs)",

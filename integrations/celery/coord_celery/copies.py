@@ -11,8 +11,8 @@ A message can have copies only if
 
 - the broker marks it as redelivered,
 - workers have kept it for a good part of the visibility timeout (`HELD_PART`),
-- with `coord_redeliver_after`, its worker has renewed half a period late since the message arrived, or has lost its connection,
-  or is shutting down,
+- its worker has lost its connection to the broker since the message arrived,
+- with `coord_redeliver_after`, its worker has failed to renew since then, or has renewed half a period late, or is shutting down,
 - it was parked, because it may be parked, or sent to the broker, twice (`parking.py`),
 - a worker has sent it back to the broker, because that worker may have died before it acknowledged the original,
 - a publisher has sent its task again, because the message may be lost (`sent_again.py`),
@@ -70,12 +70,11 @@ def is_redelivered(request: Any) -> bool:
 
 
 def has_lease_lapsed(task: Task) -> bool:
-    """Return whether another worker may have restored the running task's message, because this one was silent (`redelivery/`)."""
+    """Return whether the running task's message may be back in its queue, because this worker was silent or cut off."""
     received_at = task.request.get(RECEIVED)
-    link = task._coord_link
-    if received_at is None or link.settings.redeliver_after_s is None:
+    if received_at is None:
         return False
-    return bool(link.renewals().has_lapsed_since(received_at))
+    return bool(task._coord_link.renewals().has_lapsed_since(received_at))
 
 
 def acknowledge_former(message: Any) -> None:

@@ -4,14 +4,14 @@
   and the error would end the worker.
 - A task that outlasts the connection uses the closed channel.  Its acknowledgement would end the worker, and its requeue would
   delete the message if that has a named exchange.
-- An acknowledgement that times out would use up a part of the prefetch limit until the worker reconnects.
+- An acknowledgement or a requeue that times out would be lost, and use up a part of the prefetch limit.
 """
 
 from typing import Any
 
 from celery import bootsteps
 
-from coord_celery.adapter.redis_unacked import free_slot_if_ack_fails, keep_usable_when_closed, restore_only_when_open
+from coord_celery.adapter.redis_unacked import keep_usable_when_closed, restore_only_when_open, retry_after_timeouts
 from coord_celery.adapter.steps import TASKS_STEP
 
 
@@ -27,7 +27,7 @@ class RedisRestartStep(bootsteps.StartStopStep):  # type: ignore[misc]
         channel = consumer.task_consumer.channel
         restore_only_when_open(channel)
         keep_usable_when_closed(channel)
-        free_slot_if_ack_fails(channel)
+        retry_after_timeouts(channel)
 
     def stop(self, consumer: Any) -> None:
         """Does nothing: the channel ends with its connection."""

@@ -11,8 +11,8 @@ from celery import bootsteps
 from celery.exceptions import ImproperlyConfigured
 
 from coord_celery import connections
-from coord_celery.adapter.redis_fetching import SafeFetcher, wait_while_full
-from coord_celery.adapter.redis_full import errors_of_full_redis
+from coord_celery.adapter.redis_fetching import SafeFetcher
+from coord_celery.adapter.redis_full import errors_of_full_redis, wait_while_full
 from coord_celery.adapter.redis_unacked import keeps_unacknowledged
 from coord_celery.adapter.steps import TASKS_STEP, insert_first
 from coord_celery.copies import HELD_PART

@@ -8,6 +8,7 @@ from pathlib import Path
 from celery import current_app, current_task
 from celery.exceptions import Reject
 from coord_celery import limited_task, singleton_task
+from kombu.exceptions import OperationalError
 
 
 def note(event, name):
@@ -32,6 +33,17 @@ def requeue_once(name, gate=None):
         raise Reject(requeue=True)
 
 
+def retry_once(name, gate=None):
+    work(name, gate)
+    if not current_task.request.retries:
+        raise current_task.retry(args=(f"{name}-next",), countdown=0)
+
+
+def blame_another_redis(name):
+    work(name)
+    raise OperationalError("command not allowed when used memory > 'maxmemory'")
+
+
 def kill_worker(name):
     note("start", name)
     os.kill(os.getpid(), signal.SIGKILL)
@@ -43,4 +55,8 @@ app.task(name="late", shared=False, acks_late=True)(work)
 app.task(name="requeued", shared=False, acks_late=True)(requeue_once)
 singleton_task(app, name="singleton", shared=False, acks_late=True)(work)
 limited_task(app, name="limited", shared=False, limit=3)(work)
+app.task(name="blaming", shared=False, acks_late=True)(blame_another_redis)
+app.task(name="retried", shared=False, acks_late=True)(retry_once)
+singleton_task(app, name="retried_singleton", shared=False, acks_late=True)(retry_once)
+limited_task(app, name="limited_late", shared=False, limit=3, acks_late=True)(work)
 singleton_task(app, name="fatal", shared=False, acks_late=True)(kill_worker)

@@ -138,18 +138,86 @@ def test_running_tasks_acknowledge_and_requeue_after_a_restart(make_shop, broker
     assert worker.process.poll() is None
 
 
+@needs_safe_redis
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
+def test_task_runs_again_if_a_full_redis_has_refused_its_retry_or_its_next_step(make_shop, broker, pool):
+    shop = make_shop(coord_safe_redis=True)
+    shop.start_worker("-P", pool, "-c", "5")
+    gate = shop.gate()
+    successors = start_tasks_that_publish(shop, gate)
+    broker.make_full()
+    wait_refused(broker, 12)  # a renewal fails, too
+    shop.open_gate(gate)
+    until(lambda: not broker.client.exists("unacked"), "the tasks have failed")
+    broker.make_room()
+    wait_for(shop, "end", *successors)
+
+    send(shop, "blaming", "blaming")
+    broker.wait_empty()
+    assert [names(shop, "end").count(name) for name in (*successors, "blaming")] == [1] * 5
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(celery.VERSION < (5, 6), reason="Celery 5.5 forgets the tasks of its pool processes")
+def test_task_runs_again_if_it_could_not_publish_during_a_restart(make_shop, broker):
+    shop = make_shop(coord_redeliver_after=None)
+    shop.start_worker("-c", "5")
+    gate = shop.gate()
+    successors = start_tasks_that_publish(shop, gate)
+    broker.stop()
+    until(lambda: logged(shop, "Cannot connect"), "the worker has closed its channel")
+    shop.open_gate(gate)
+    until(lambda: len(logged(shop, "] reject") + logged(shop, "] raised")) == len(successors), "the tasks have failed")
+    broker.start()
+    wait_for(shop, "end", *successors)
+
+
+def start_tasks_that_publish(shop, gate):
+    """Return the names of the calls that they publish when the gate opens."""
+    for task in ("retried", "retried_singleton"):
+        send(shop, task, task, gate)
+    for task in ("late", "singleton"):
+        send(shop, task, task, gate, chain=[shop.app.signature("late", (f"{task}-next",), immutable=True)])
+    until(lambda: len(names(shop, "start")) == 4, "the tasks run")
+    return [f"{name}-next" for name in names(shop, "start")]
+
+
+@pytest.mark.slow
+def test_guarded_tasks_run_once_if_kombu_restores_them_while_they_run(make_shop, broker):
+    shop = make_shop(coord_redeliver_after=None)
+    shop.start_worker("-c", "3")
+    gate = shop.gate()
+    for task in ("limited_late", "singleton"):
+        send(shop, task, task, gate)
+    wait_for(shop, "start", "limited_late", "singleton")
+    broker.client.client_kill_filter(_type="pubsub")
+    until(lambda: logged(shop, "delivered it twice") and shop.waiting(), "the copies wait")
+    shop.open_gate(gate)
+    wait_for(shop, "end", "limited_late", "singleton")
+    until(lambda: shop.waiting() == 0, "no copy waits")
+    broker.wait_empty()
+    assert sorted(names(shop, "start")) == ["limited_late", "singleton"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_safe", sorted({False, HAS_SAFE_REDIS}))
-def test_worker_takes_the_next_task_after_an_acknowledgement_has_timed_out(make_shop, broker, is_safe):
-    transport = {"socket_timeout": 5, "unacked_restore_interval": 3600}
-    shop = make_shop(transport=transport, worker_prefetch_multiplier=1, coord_safe_redis=is_safe)
+@pytest.mark.parametrize(("task", "runs"), [("late", 1), ("requeued", 2)])
+@pytest.mark.parametrize(("until_logged", "visibility_s"), [("has timed out", 3600), ("Couldn't", 40)])
+def test_worker_continues_after_redis_was_frozen_for_longer_than_its_timeout(
+    make_shop, broker, is_safe, task, runs, until_logged, visibility_s
+):
+    """If the last attempt has failed, too, a requeued message waits for its visibility timeout."""
+    transport = {"socket_timeout": 5, "unacked_restore_interval": 10}
+    shop = make_shop(transport=transport, visibility_s=visibility_s, worker_prefetch_multiplier=1, coord_safe_redis=is_safe)
     shop.start_worker("-c", "1")
     gate = shop.gate()
-    send(shop, "late", "first", gate)
+    send(shop, task, "first", gate)
     wait_for(shop, "start", "first")
     broker.freeze()
     shop.open_gate(gate)
-    until(lambda: logged(shop, "Couldn't ack"), "the acknowledgement times out")
+    until(lambda: logged(shop, until_logged), "the request times out")
     broker.thaw()
     send(shop, "late", "next")
     wait_for(shop, "end", "next")
+    until(lambda: names(shop, "end").count("first") == runs, "a requeued task runs again", timeout_s=150)

@@ -21,15 +21,14 @@ import math
 from collections.abc import Sequence
 from enum import Enum, auto
 from queue import Empty
-from time import monotonic, sleep, time
+from time import monotonic, time
 from typing import Any
 
 import kombu
 from celery.exceptions import ImproperlyConfigured
-from celery.worker.state import maybe_shutdown
 from kombu.utils import json
 
-from coord_celery.adapter.redis_full import is_full, tolerate_full, warn_full
+from coord_celery.adapter.redis_full import PROBE_SCRIPT, is_full, tolerate_full, unused_key, warn_full
 from coord_celery.adapter.redis_leases import Lease
 from coord_celery.adapter.redis_scripts import MessageScripts, Taken
 
@@ -48,9 +47,6 @@ WAIT_S = 0.25
 RECENT_S = 2.0
 #: Redis can round 0.001 down to 0, which means for ever.  A quiet Redis ends waits only `hz` times a second, by default 10.
 WAIT_S_MIN = 0.002
-
-#: Tests whether Redis supports scripts and LMOVE, and changes nothing.  KEYS: a queue.
-_PROBE_SCRIPT = "redis.call('LMOVE', KEYS[1], KEYS[1], 'RIGHT', 'RIGHT')"
 
 
 class _Command(Enum):
@@ -96,7 +92,7 @@ class SafeFetcher:
             # Use a separate connection: the channel's may be waiting for a response (see `read`).
             with tolerate_full(), self._channel.conn_or_acquire() as client:
                 for key in self._keys([queue.name for queue in queues])[:1]:
-                    client.execute_command("EVAL", _PROBE_SCRIPT, 1, key)
+                    client.execute_command("EVAL", PROBE_SCRIPT, 1, key)
         except self._channel.ResponseError as error:
             raise ImproperlyConfigured(f"coord_safe_redis needs Redis 6.2 or newer, with scripts: {error}") from error
         self._scripts.install()
@@ -120,7 +116,7 @@ class SafeFetcher:
             case _Command.WAIT:
                 command = self._wait_command(keys)
             case _Command.PAUSE:
-                command = ["BRPOP", _unused_key(channel), WAIT_S]
+                command = ["BRPOP", unused_key(channel), WAIT_S]
         channel.client.connection.send_command(*command)
 
     def read(self, **options: Any) -> bool:
@@ -202,24 +198,3 @@ class SafeFetcher:
             for priority in channel.priority_steps
             for queue in queues
         ]
-
-
-def wait_while_full(channel: Any) -> None:
-    """Block until Redis has room.  Raises the errors of the connection, and `SystemExit` if the worker is asked to stop."""
-    while _refuses_writes(channel):
-        warn_full()
-        maybe_shutdown()
-        sleep(WAIT_S)
-
-
-def _refuses_writes(channel: Any) -> bool:
-    try:
-        with channel.conn_or_acquire() as client:
-            client.execute_command("EVAL", _PROBE_SCRIPT, 1, _unused_key(channel))
-    except channel.ResponseError as error:
-        return is_full(error)  # `install` reports other errors
-    return False
-
-
-def _unused_key(channel: Any) -> str:
-    return f"{channel.global_keyprefix}{channel.unacked_key}.coord.unused"

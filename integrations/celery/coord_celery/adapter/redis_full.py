@@ -9,18 +9,26 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
+
+from celery.worker.state import maybe_shutdown
 
 logger = logging.getLogger("coord.celery")
 
 #: A refusal is logged only if there was none for this many seconds.
 _QUIET_S = 60.0
+_POLL_INTERVAL_S = 0.25
+
+#: Tests whether Redis has room, and supports scripts and LMOVE.  It changes nothing.  KEYS: a list.
+PROBE_SCRIPT = "redis.call('LMOVE', KEYS[1], KEYS[1], 'RIGHT', 'RIGHT')"
 
 _refused_s = -math.inf
 
 
-def is_full(error: BaseException) -> bool:
+def is_full(error: object) -> bool:
     """Return whether Redis has refused a command for lack of memory.  The error's class differs for scripts and transactions."""
-    return "command not allowed when used memory" in str(error)
+    is_from_redis = type(error).__module__ in ("redis.exceptions", "kombu.exceptions")
+    return is_from_redis and "command not allowed when used memory" in str(error)
 
 
 def errors_of_full_redis() -> tuple[type[Exception], ...]:
@@ -48,3 +56,25 @@ def tolerate_full() -> Iterator[None]:
         if not is_full(error):
             raise
         warn_full()
+
+
+def wait_while_full(channel: Any) -> None:
+    """Block until Redis has room.  Raises the errors of the connection, and `SystemExit` if the worker is asked to stop."""
+    while refuses_writes(channel):
+        warn_full()
+        maybe_shutdown()
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def refuses_writes(channel: Any) -> bool:
+    """Return whether Redis is full now.  Raises the errors of the connection."""
+    try:
+        with channel.conn_or_acquire() as client:
+            client.execute_command("EVAL", PROBE_SCRIPT, 1, unused_key(channel))
+    except channel.ResponseError as error:
+        return is_full(error)
+    return False
+
+
+def unused_key(channel: Any) -> str:
+    return f"{channel.global_keyprefix}{channel.unacked_key}.coord.unused"

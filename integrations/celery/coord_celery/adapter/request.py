@@ -6,6 +6,8 @@ The class does up to four things for a task (`Duties`):
 - It keeps a copy that has expired, or is revoked, from changing the result of the task's run.
 - It reports the request's events and acknowledgements to the event recorder.
 - It reports how the task has ended to an observer.
+
+It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis (`redis_unacked.py`).
 """
 
 import contextlib
@@ -23,6 +25,7 @@ from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostE
 from celery.utils.imports import symbol_by_name
 from celery.worker import state as worker_state
 
+from coord_celery.adapter.redis_unacked import has_redis_failed_task
 from coord_celery.adapter.tracer import attached_to
 
 logger = logging.getLogger("coord.celery")
@@ -118,6 +121,7 @@ class CoordRequest:
 
     task: Any
     id: str
+    message: Any
     request_dict: dict[str, Any]
     acknowledged: bool
     worker_pid: int | None
@@ -219,6 +223,7 @@ class CoordRequest:
                 self.reject(requeue=True)
                 self._observation = None
                 return None
+            self._requeue_if_redis_has_failed(error)
             return super().on_failure(exc_info, *args, **options)  # type: ignore[misc]
         finally:
             if self._is_deferred and not (self._already_cancelled or self.acknowledged):
@@ -234,6 +239,13 @@ class CoordRequest:
     def store_errors(self) -> bool:
         keeps_result = self.coord_duties.keeps_result
         return bool(super().store_errors) and not (keeps_result is not None and keeps_result(self))  # type: ignore[misc]
+
+    def _requeue_if_redis_has_failed(self, error: BaseException) -> None:
+        if self.acknowledged or not self.task.acks_late:
+            return
+        if has_redis_failed_task(self.message, error):
+            logger.warning("task %s goes back to the broker: it has failed because it could not write to Redis", self.id)
+            self.reject(requeue=True)
 
     # --- The deferred acknowledgement ---------------------------------------------------------------------------------------------
 

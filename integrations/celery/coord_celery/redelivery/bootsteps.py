@@ -18,7 +18,7 @@ logger = logging.getLogger("coord.celery")
 
 _NO_TIMEOUT = (
     "this worker can hang on a dead connection to Redis, and %s would then keep its messages from other workers; "
-    "set socket_timeout and socket_connect_timeout to 10 in %s"
+    "set socket_timeout and socket_connect_timeout to 10 in %s, and in its sentinel_kwargs if it has any"
 )
 
 
@@ -84,10 +84,14 @@ class LeaseStep(bootsteps.StartStopStep):  # type: ignore[misc]
             raise misconfigured(problem, consumer.app.conf) from None
 
     def stop(self, consumer: Any) -> None:
+        has_lost_connection = consumer.blueprint.state == bootsteps.RUN
+        if has_lost_connection:  # also without a lease, and with any broker, the worker's messages may be delivered again now
+            consumer.app.coord_link.renewals().record_lapse()
+
         renewer = consumer.app.coord_renewer
         if renewer is None:
             return
-        if consumer.blueprint.state == bootsteps.RUN:
+        if has_lost_connection:
             renewer.on_connection_lost()
         else:
             renewer.on_shutdown()

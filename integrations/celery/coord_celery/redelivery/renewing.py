@@ -20,6 +20,7 @@ from coord_celery.adapter.pools import Pool
 from coord_celery.adapter.redis_full import is_full, warn_full
 from coord_celery.adapter.redis_leases import BATCH_MESSAGES_MAX, Lease, LeaseStore, is_broadcast
 from coord_celery.adapter.redis_scripts import taken_at
+from coord_celery.adapter.redis_unacked import is_abandoned
 from coord_celery.adapter.request import has_started, is_result_awaited, is_running, was_given_to_pool
 from coord_celery.connections import TIMEOUT_S
 from coord_celery.messages import RECEIVED, REDELIVERIES_HEADER
@@ -90,7 +91,6 @@ class Renewer:
     def on_connection_lost(self) -> None:
         if self._thread is None:  # the worker was never connected
             return
-        self._renewals.record_lapse()
         self._lease = Lease.new(self._lease.worker, self._lease.period_s)
 
     def on_shutdown(self) -> None:
@@ -144,6 +144,7 @@ class Renewer:
                     self._maintain(store)
                 self._restorer.restore_batch(store)
             except Exception as error:  # noqa: BLE001 - the thread must outlive each error
+                self._renewals.record_lapse()  # acknowledgements may fail, too, long before Celery notices
                 self._restorer.on_unreachable()
                 if is_full(error):
                     warn_full()
@@ -219,6 +220,8 @@ class Renewer:
     def _is_held(self, delivery: _Delivery) -> bool:
         """Return whether Celery is still going to acknowledge or reject the message."""
         request = delivery.request
+        if is_abandoned(request.message):
+            return False
         if delivery.has_lost_connection and self._pool is Pool.PROCESSES:
             return is_running(request) and is_result_awaited(request)
         if is_running(request):

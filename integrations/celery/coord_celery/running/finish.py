@@ -13,6 +13,8 @@ from typing import Any, NoReturn
 from celery import states
 from celery.exceptions import Reject
 
+from coord_celery import connections
+from coord_celery.adapter.redis_unacked import may_be_error_of_broker
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
 from coord_celery.copies import has_lease_lapsed, held_long_s, is_delivered_again, record_run, remembered_s, run_record_path
 from coord_celery.errors import CoordUnavailable, SingletonConflict
@@ -158,7 +160,9 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     is_finished = not (will_be_redelivered or run.outcome.comes_again)
     run.ended_with = run.token
 
-    message_id = _message_id_to_record(run) if is_finished else None
+    message_id = None
+    if is_finished and not _may_be_requeued(run, result):
+        message_id = _message_id_to_record(run)
     id_in_release = None
     if run.lock in run.held:  # its release records the id, which saves a request
         id_in_release = message_id
@@ -192,6 +196,13 @@ def _will_be_redelivered(run: Run, state: str | None) -> bool:
     if _is_exiting(run, state):  # the broker delivers the message again unless it is acknowledged
         return run.task.acks_late or not run.has_started
     return bool(state == states.REJECTED)
+
+
+def _may_be_requeued(run: Run, result: Any) -> bool:
+    """Whether the main process may requeue the message, because the task could not write to Redis (`adapter/request.py`)."""
+    if not (run.task.acks_late and may_be_error_of_broker(result)):
+        return False
+    return connections.driver_of(run.task.app.connection_for_read()) == "redis"
 
 
 def _cooldown_after(run: Run, state: str | None) -> float:
