@@ -41,6 +41,13 @@ def evaluate(*entries, has_limits=True, pending=()):
     return outcome.evaluate(Journal(list(entries)), has_limits=has_limits, pending=set(pending), ended_workers=set())
 
 
+def has_run_twice_after_reconnecting(name, journal, log):
+    """Whether the call ran twice, although its first worker already knew of the lost connection when the call arrived."""
+    before_loss, *_ = log.partition("Connection to broker lost")
+    runs = [run for run in journal.all(Ended) if run.name == name]
+    return len(runs) > 1 and before_loss != log and f"[{name}] received" not in before_loss
+
+
 def reason_for_copy(name, journal, logs_by_worker):
     """Return the manual's reason why a call that has ended runs again, or still has a message.  None if there is no reason."""
     first = next(run for run in journal.all(Ended) if run.name == name)
@@ -48,10 +55,13 @@ def reason_for_copy(name, journal, logs_by_worker):
     log = logs_by_worker[worker]
     has_lost_connection = "Connection to broker lost" in log
     arrivals = [receipt.at_s for receipt in journal.all(Received) if receipt.name == name]
+    has_lock = CALLS[name].kind in plan.KINDS_WITH_LOCK
     if any(first.start_s < at_s < first.end_s for at_s in arrivals):
-        if CALLS[name].kind in plan.KINDS_WITH_LOCK:
+        if has_lock:
             return None  # the worker must drop this copy
         return RESTORED_WHILE_RUNNING if has_lost_connection else None
+    if has_lock and has_run_twice_after_reconnecting(name, journal, log):
+        return None
     was_killed = any(kill.worker == worker for kill in journal.all(WorkerKilled))
     if any([was_killed, has_lost_connection, "Couldn't ack" in log]):
         return LOST_ACKNOWLEDGEMENT
@@ -70,6 +80,7 @@ def test_calls_and_workers_survive_with_the_settings_for_production(fault, tmp_p
     assert not found.ended_workers
     if fault in (Fault.NONE, Fault.KILL, Fault.DEPLOY):
         assert not found.not_sent
+    assert len(found.not_sent) < sum(call.at_s > plan.FAULT_AT_S for call in CALLS.values()), "the publisher recovers"
     logs_by_worker = {f"celery@{path.stem}": path.read_text() for path in cell.folder.glob("worker-*.log")}
     for name in found.ran_twice | found.copies_left:
         assert reason_for_copy(name, cell.journal(), logs_by_worker), f"see {name} in {cell.folder}"
@@ -86,6 +97,7 @@ def test_manual_names_the_reason_for_a_second_run(reason):
         ("plain", 2, "Connection to broker lost", RESTORED_WHILE_RUNNING),
         ("limit_3", 2, "Connection to broker lost", None),
         ("limit_3", 4, "Couldn't ack", LOST_ACKNOWLEDGEMENT),
+        ("limit_3", 4, "Connection to broker lost", None),
         ("plain", 2, "", None),
         ("plain", 4, "", None),
     ],

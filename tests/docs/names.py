@@ -24,6 +24,9 @@ ELSEWHERE = {
     "COORD_SHAPE_SEEDS",
     # a metric whose name the source builds from parts
     "coord_celery_waiting_tasks",
+    # faults of a benchmark, whose source has them in capitals
+    "master_frozen",
+    "master_stopped",
     # names of Docker Compose and New Relic
     "stop_grace_period",
     "error_collector",
@@ -44,6 +47,10 @@ ELSEWHERE = {
     "clear_locks",
     "lock_expiry",
     "unacked_mutex",
+    "health_check_interval",
+    "result_backend_always_retry",
+    "--uid",
+    "--gid",
     "unlock_before_run",
     "task_create_missing_queue_exchange_type",
     "worker_process_init",

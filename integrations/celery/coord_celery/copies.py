@@ -69,7 +69,7 @@ def is_redelivered(request: Any) -> bool:
     return bool((request.delivery_info or {}).get("redelivered"))
 
 
-def has_lease_lapsed(task: Task) -> bool:
+def was_worker_cut_off(task: Task) -> bool:
     """Return whether the running task's message may be back in its queue, because this worker was silent or cut off."""
     received_at = task.request.get(RECEIVED)
     if received_at is None:
@@ -121,7 +121,7 @@ def held_s(task: Task) -> float:
     now, earlier = time.time(), (request.headers or {}).get(HELD_HEADER)
     here_s = now - request.get(RECEIVED, now)
     elsewhere_s = earlier if isinstance(earlier, int | float) else 0.0
-    if is_redelivered(request) or has_lease_lapsed(task):
+    if is_redelivered(request) or was_worker_cut_off(task):
         elsewhere_s = max(elsewhere_s, _visibility_timeout_s(task))
     return max(0.0, here_s) + max(0.0, elsewhere_s)
 

@@ -147,15 +147,23 @@ def test_task_runs_again_if_a_full_redis_has_refused_its_retry_or_its_next_step(
     gate = shop.gate()
     successors = start_tasks_that_publish(shop, gate)
     broker.make_full()
-    wait_refused(broker, 12)  # a renewal fails, too
+    wait_refused(broker, 12)
     shop.open_gate(gate)
     until(lambda: not broker.client.exists("unacked"), "the tasks have failed")
     broker.make_room()
     wait_for(shop, "end", *successors)
-
-    send(shop, "blaming", "blaming")
     broker.wait_empty()
-    assert [names(shop, "end").count(name) for name in (*successors, "blaming")] == [1] * 5
+    assert [names(shop, "end").count(name) for name in successors] == [1] * 4
+
+
+@pytest.mark.slow
+def test_task_stays_failed_if_another_redis_is_full(make_shop, broker):
+    shop = make_shop(coord_safe_redis=HAS_SAFE_REDIS)
+    shop.start_worker("-c", "1")
+    send(shop, "blaming", "blaming")
+    wait_for(shop, "end", "blaming")
+    broker.wait_empty()
+    assert names(shop, "end") == ["blaming"]
 
 
 @pytest.mark.slow
@@ -171,6 +179,24 @@ def test_task_runs_again_if_it_could_not_publish_during_a_restart(make_shop, bro
     until(lambda: len(logged(shop, "] reject") + logged(shop, "] raised")) == len(successors), "the tasks have failed")
     broker.start()
     wait_for(shop, "end", *successors)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(celery.VERSION < (5, 6), reason="Celery 5.5 forgets the tasks of its pool processes")
+def test_task_runs_again_if_it_could_not_store_its_result_during_a_restart(make_shop, broker):
+    no_retries = {"retry_policy": {"max_retries": 0}}
+    shop = make_shop(coord_redeliver_after=None, result_backend=broker.url, result_backend_transport_options=no_retries)
+    shop.start_worker("-c", "3")
+    gate = shop.gate()
+    for task in ("late", "singleton"):
+        shop.app.send_task(task, (task, gate), task_id=task).forget()
+    wait_for(shop, "start", "late", "singleton")
+    broker.stop()
+    until(lambda: logged(shop, "Cannot connect"), "the worker has closed its channel")
+    shop.open_gate(gate)
+    until(lambda: len(logged(shop, "Exception raised outside body")) == 2, "the results are lost")
+    broker.start()
+    until(lambda: all(shop.app.backend.get_state(task) == "SUCCESS" for task in ("late", "singleton")), "both tasks succeed")
 
 
 def start_tasks_that_publish(shop, gate):
@@ -208,7 +234,7 @@ def test_worker_continues_after_redis_was_frozen_for_longer_than_its_timeout(
     make_shop, broker, is_safe, task, runs, until_logged, visibility_s
 ):
     """If the last attempt has failed, too, a requeued message waits for its visibility timeout."""
-    transport = {"socket_timeout": 5, "unacked_restore_interval": 10}
+    transport = {"socket_timeout": 5, "unacked_restore_interval": visibility_s / 2, "health_check_interval": 3600}
     shop = make_shop(transport=transport, visibility_s=visibility_s, worker_prefetch_multiplier=1, coord_safe_redis=is_safe)
     shop.start_worker("-c", "1")
     gate = shop.gate()
@@ -221,3 +247,5 @@ def test_worker_continues_after_redis_was_frozen_for_longer_than_its_timeout(
     send(shop, "late", "next")
     wait_for(shop, "end", "next")
     until(lambda: names(shop, "end").count("first") == runs, "a requeued task runs again", timeout_s=150)
+    if until_logged == "has timed out":
+        broker.wait_empty()

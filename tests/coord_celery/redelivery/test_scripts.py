@@ -14,12 +14,13 @@ from coord_celery.adapter.pools import Pool
 from coord_celery.adapter.redis_fetching import RECENT_S, WAIT_S, SafeFetcher
 from coord_celery.adapter.redis_leases import Lease, LeaseStore
 from coord_celery.adapter.redis_scripts import taken_at
-from coord_celery.adapter.redis_unacked import keep_usable_when_closed
+from coord_celery.adapter.redis_unacked import has_redis_failed_task, keep_usable_when_closed
 from coord_celery.copies import HELD_PART
 from coord_celery.messages import RECEIVED
 from coord_celery.pool.shared_state import Renewals
 from coord_celery.redelivery.renewing import Renewer
 from kombu import Connection, Consumer, Exchange, Producer, Queue
+from kombu.exceptions import OperationalError
 
 from tests.coord_celery.redelivery.conftest import HAS_SAFE_REDIS
 
@@ -67,7 +68,8 @@ class Worker:
 
 
 @pytest.fixture
-def new_worker(broker):
+def new_worker(broker, monkeypatch):
+    monkeypatch.setattr(redis_full, "_refused_s", -math.inf)
     broker.client.config_set("hz", 500)  # so that short waits are short
     with ExitStack() as stack:
         yield lambda: Worker(stack.enter_context(Connection(broker.url)))
@@ -156,6 +158,20 @@ def test_message_of_a_cancelled_queue_goes_back_and_leaves_the_lease(new_worker,
     assert broker.client.keys("unacked*") == []
 
 
+def test_redis_that_was_just_full_counts_as_the_cause_of_a_refused_publish(new_worker, broker, monkeypatch):
+    monkeypatch.setattr(redis_full, "_RECENT_S", 3600)
+    worker = new_worker()
+    worker.publish(1)
+    worker.publish(2)
+    worker.poll()
+    assert not has_redis_failed_task(worker.messages[0], OperationalError())
+    broker.make_full()
+    worker.poll()
+    broker.make_room()
+    assert has_redis_failed_task(worker.messages[0], OperationalError())
+    assert not has_redis_failed_task(worker.messages[0], ValueError())
+
+
 @pytest.fixture
 def recent_worker(new_worker, clock, monkeypatch):
     """Return a worker that has just taken a message with a priority from its second queue, and the commands that it sends."""
@@ -182,7 +198,6 @@ def test_worker_waits_briefly_for_the_list_of_a_recent_message(recent_worker, cl
 
 
 def test_worker_pauses_between_attempts_while_redis_is_full(recent_worker, broker, monkeypatch, caplog):
-    monkeypatch.setattr(redis_full, "_refused_s", -math.inf)
     monkeypatch.setattr(redis_fetching, "WAIT_S", 0.005)
     worker, commands = recent_worker
     broker.make_full()

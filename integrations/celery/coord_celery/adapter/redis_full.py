@@ -17,6 +17,8 @@ logger = logging.getLogger("coord.celery")
 
 #: A refusal is logged only if there was none for this many seconds.
 _QUIET_S = 60.0
+#: Near its limit, Redis accepts some writes and refuses others.  So it counts as full for this many seconds after a refusal.
+_RECENT_S = 10.0
 _POLL_INTERVAL_S = 0.25
 
 #: Tests whether Redis has room, and supports scripts and LMOVE.  It changes nothing.  KEYS: a list.
@@ -39,12 +41,16 @@ def errors_of_full_redis() -> tuple[type[Exception], ...]:
 
 
 def warn_full() -> None:
-    """Log one warning for each time that Redis fills up, whichever thread notices it."""
+    """Record that the broker has refused a command.  Log one warning each time that it fills up, whichever thread notices it."""
     global _refused_s
     now_s = time.monotonic()
     previous_s, _refused_s = _refused_s, now_s
     if now_s >= previous_s + _QUIET_S:
         logger.warning("Redis is full, so this worker cannot take tasks; if that lasts, free some memory or raise maxmemory")
+
+
+def was_full_recently() -> bool:
+    return time.monotonic() < _refused_s + _RECENT_S
 
 
 @contextmanager

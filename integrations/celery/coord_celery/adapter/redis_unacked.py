@@ -1,6 +1,7 @@
 """The messages that kombu's Redis channel has delivered, and that are not acknowledged yet."""
 
 import logging
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -10,7 +11,7 @@ from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 from kombu.transport import virtual
 
-from coord_celery.adapter.redis_full import is_full, refuses_writes
+from coord_celery.adapter.redis_full import is_full, refuses_writes, was_full_recently
 
 logger = logging.getLogger("coord.celery")
 
@@ -131,7 +132,10 @@ def may_be_error_of_broker(error: object) -> bool:
     """Return whether a task that fails with this error may have been unable to write to the broker."""
     if isinstance(error, Reject):  # `retry` raises it if it cannot publish
         error = error.reason
-    return isinstance(error, OperationalError) or is_full(error)
+    if isinstance(error, OperationalError) or is_full(error):
+        return True
+    redis = sys.modules.get("redis")  # a result backend raises its errors; with another broker, it may not be installed
+    return redis is not None and isinstance(error, redis.ConnectionError | redis.TimeoutError)
 
 
 def has_redis_failed_task(message: Any, error: BaseException) -> bool:
@@ -144,7 +148,7 @@ def has_redis_failed_task(message: Any, error: BaseException) -> bool:
     channel = message.channel
     if not _is_redis(channel):
         return False
-    if channel.closed:
+    if channel.closed or was_full_recently():
         return True
     try:
         return refuses_writes(channel)

@@ -217,13 +217,12 @@ class CoordRequest:
         error = exc_info.exception.exc if isinstance(exc_info.exception, ExceptionWithTraceback) else exc_info.exception
         self._details = attached_to(exc_info)
         try:
-            if isinstance(error, WorkerLostError) and self._was_stopped_before_its_body():
-                logger.warning("task %s goes back to the broker: its process was stopped before it had its lock", self.id)
+            if reason := self._reason_to_requeue(error):
+                logger.warning("task %s goes back to the broker: %s", self.id, reason)
                 worker_state.task_ready(self)
                 self.reject(requeue=True)
                 self._observation = None
                 return None
-            self._requeue_if_redis_has_failed(error)
             return super().on_failure(exc_info, *args, **options)  # type: ignore[misc]
         finally:
             if self._is_deferred and not (self._already_cancelled or self.acknowledged):
@@ -240,12 +239,14 @@ class CoordRequest:
         keeps_result = self.coord_duties.keeps_result
         return bool(super().store_errors) and not (keeps_result is not None and keeps_result(self))  # type: ignore[misc]
 
-    def _requeue_if_redis_has_failed(self, error: BaseException) -> None:
+    def _reason_to_requeue(self, error: BaseException) -> str | None:
+        if isinstance(error, WorkerLostError) and self._was_stopped_before_its_body():
+            return "its process was stopped before it had its lock"
         if self.acknowledged or not self.task.acks_late:
-            return
+            return None
         if has_redis_failed_task(self.message, error):
-            logger.warning("task %s goes back to the broker: it has failed because it could not write to Redis", self.id)
-            self.reject(requeue=True)
+            return "it could not write to Redis"
+        return None
 
     # --- The deferred acknowledgement ---------------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from typing import cast
 
 from celery.exceptions import Ignore, Retry
 
-from coord_celery.copies import has_lease_lapsed, is_redelivered, run_record_path
+from coord_celery.copies import is_redelivered, run_record_path, was_worker_cut_off
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
@@ -540,7 +540,7 @@ def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
 def _check_under_lock(run: Run) -> Outcome:
     if not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the lock was not granted in time")
-    if run.number is None and has_lease_lapsed(run.task):  # the worker went silent after this run had begun
+    if run.number is None and was_worker_cut_off(run.task):  # the worker went silent after this run had begun
         run.number = message_id_of(run.request)
         if (outcome := run.check_copies()) is not None:
             return outcome

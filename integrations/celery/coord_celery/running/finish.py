@@ -16,7 +16,7 @@ from celery.exceptions import Reject
 from coord_celery import connections
 from coord_celery.adapter.redis_unacked import may_be_error_of_broker
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
-from coord_celery.copies import has_lease_lapsed, held_long_s, is_delivered_again, record_run, remembered_s, run_record_path
+from coord_celery.copies import held_long_s, is_delivered_again, record_run, remembered_s, run_record_path, was_worker_cut_off
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
@@ -320,7 +320,7 @@ def _message_id_to_record(run: Run) -> str | None:
 
     if run.number:
         return run.number
-    if has_lease_lapsed(run.task):  # a silent worker may not have sent even an early acknowledgement
+    if was_worker_cut_off(run.task):  # a silent worker may not have sent even an early acknowledgement
         return message_id_of(run.request)
     if not run.task.acks_late:
         return None
