@@ -217,6 +217,9 @@ def test_guarded_tasks_run_once_if_kombu_restores_them_while_they_run(make_shop,
     for task in ("limited_late", "singleton"):
         send(shop, task, task, gate)
     wait_for(shop, "start", "limited_late", "singleton")
+    # Another worker gets the copies: after a reconnect, Celery 5.5 would give them to its busy processes.
+    shop.app.control.cancel_consumer(shop.app.conf.task_default_queue, reply=True, limit=1, timeout=60)
+    shop.start_worker("-c", "1")
     broker.client.client_kill_filter(_type="pubsub")
     until(lambda: logged(shop, "delivered it twice") and shop.waiting(), "the copies wait")
     shop.open_gate(gate)
