@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import socket
 import threading
 from itertools import count
 from types import SimpleNamespace
@@ -13,7 +12,7 @@ from coord_core import NoHandlers, OutcomeUnknown, SessionClosed
 from coord_core.client.bus import bus as bus_module
 from coord_core.client.bus import listen_address
 from coord_core.client.bus.inbox import Inbox
-from coord_core.client.url import parse_url, split_address
+from coord_core.client.url import parse_url
 from tests.client.shells import ASYNC_ONLY
 from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.waiting import until_async
@@ -65,7 +64,7 @@ async def start_request(shell, client, gate, message="first"):
 @pytest.mark.parametrize("kind", ["plain", "coroutine"])
 async def test_client_answers_running_messages_and_refuses_the_others(shell, node, gate, kind):
     client, bus, consumer = await serve(shell, node, getattr(gate, kind), concurrency=1)
-    (instance,) = await shell.go(bus.instances)
+    server = inner(bus)._endpoint._server
     producer, reply = await start_request(shell, shell.connect(node), gate, LARGE)
     queued = shell.start(producer.send, "queued")
     await until_async(lambda: inner(consumer)._inbox._waiting)
@@ -77,10 +76,10 @@ async def test_client_answers_running_messages_and_refuses_the_others(shell, nod
     with pytest.raises(SessionClosed):
         await shell.go(bus.consumer, "new", str)
     assert not closing.done()
+    assert server.is_serving()
     gate.opened.set()
     await closing
-    with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(split_address(instance.endpoint))
+    assert not server.is_serving()  # its port may already belong to another process
     assert [await reply] == gate.seen == [LARGE]
 
 
