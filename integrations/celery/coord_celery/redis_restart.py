@@ -11,7 +11,7 @@ from typing import Any
 
 from celery import bootsteps
 
-from coord_celery.adapter.redis_unacked import keep_usable_when_closed, restore_only_when_open, retry_after_timeouts
+from coord_celery.adapter.redis_faults import keep_usable_when_closed, restore_only_when_open, retry_after_timeouts
 from coord_celery.adapter.steps import TASKS_STEP
 
 

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import pytest
 from coord_celery.adapter import redis_fetching, redis_full
 from coord_celery.adapter.pools import Pool
+from coord_celery.adapter.redis_faults import has_redis_failed_task, keep_usable_when_closed
 from coord_celery.adapter.redis_fetching import RECENT_S, WAIT_S, SafeFetcher
 from coord_celery.adapter.redis_leases import Lease, LeaseStore
 from coord_celery.adapter.redis_scripts import taken_at
-from coord_celery.adapter.redis_unacked import has_redis_failed_task, keep_usable_when_closed
 from coord_celery.copies import HELD_PART
 from coord_celery.messages import RECEIVED
 from coord_celery.pool.shared_state import Renewals

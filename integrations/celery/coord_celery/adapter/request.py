@@ -7,7 +7,7 @@ The class does up to four things for a task (`Duties`):
 - It reports the request's events and acknowledgements to the event recorder.
 - It reports how the task has ended to an observer.
 
-It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis (`redis_unacked.py`).
+It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis (`redis_faults.py`).
 """
 
 import contextlib
@@ -25,7 +25,7 @@ from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostE
 from celery.utils.imports import symbol_by_name
 from celery.worker import state as worker_state
 
-from coord_celery.adapter.redis_unacked import has_redis_failed_task
+from coord_celery.adapter.redis_faults import has_redis_failed_task
 from coord_celery.adapter.tracer import attached_to
 
 logger = logging.getLogger("coord.celery")

@@ -7,8 +7,9 @@ from celery import bootsteps
 
 from coord_celery import connections
 from coord_celery.adapter.pools import pool_of
+from coord_celery.adapter.redis_faults import has_timeout
 from coord_celery.adapter.redis_leases import LeaseStore
-from coord_celery.adapter.redis_unacked import has_timeout, keeps_unacknowledged
+from coord_celery.adapter.redis_unacked import keeps_unacknowledged
 from coord_celery.adapter.releases import OF_REDELIVERY, require
 from coord_celery.adapter.steps import TASKS_STEP, insert_first
 from coord_celery.redelivery.renewing import Renewer

@@ -17,10 +17,10 @@ from queue import Empty
 from typing import Any, TypeVar
 
 from coord_celery.adapter.pools import Pool
+from coord_celery.adapter.redis_faults import is_abandoned
 from coord_celery.adapter.redis_full import is_full, warn_full
 from coord_celery.adapter.redis_leases import BATCH_MESSAGES_MAX, Lease, LeaseStore, is_broadcast
 from coord_celery.adapter.redis_scripts import taken_at
-from coord_celery.adapter.redis_unacked import is_abandoned
 from coord_celery.adapter.request import has_started, is_result_awaited, is_running, was_given_to_pool
 from coord_celery.connections import TIMEOUT_S
 from coord_celery.messages import RECEIVED, REDELIVERIES_HEADER

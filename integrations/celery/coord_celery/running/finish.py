@@ -14,7 +14,7 @@ from celery import states
 from celery.exceptions import Reject
 
 from coord_celery import connections
-from coord_celery.adapter.redis_unacked import may_be_error_of_broker
+from coord_celery.adapter.redis_faults import may_be_error_of_broker
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
 from coord_celery.copies import held_long_s, is_delivered_again, record_run, remembered_s, run_record_path, was_worker_cut_off
 from coord_celery.errors import CoordUnavailable, SingletonConflict
