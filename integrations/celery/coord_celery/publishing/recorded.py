@@ -11,7 +11,7 @@ from coord_celery.adapter.app import has_task, sends_events
 from coord_celery.adapter.sending import Send
 from coord_celery.events.calls import Route, calls
 from coord_celery.link import Role
-from coord_celery.messages import SENT_HEADER
+from coord_celery.messages import SENT_HEADER, WINDOW_HEADER
 from coord_core import errors
 
 
@@ -65,8 +65,12 @@ def send_recorded(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /,
 def _is_reported_at_once(app: Celery, name: str, queue: str, options: dict[str, Any]) -> bool:
     if not queue or not sends_events(app, name):
         return False
-    # Some brokers keep a message until its ETA, or drop it if it expires.
-    return not any(options.get(option) for option in ("eta", "countdown", "expires"))
+    # Some brokers drop a message if it expires, or keep it until its ETA.
+    if options.get("expires"):
+        return False
+    if WINDOW_HEADER in options["headers"]:
+        return True  # a debounced call does not count as lost while its window is pending
+    return not any(options.get(option) for option in ("eta", "countdown"))
 
 
 def _record(app: Celery, name: str, task_id: str, queue: str = "", *, error: str = "") -> None:
