@@ -594,7 +594,8 @@ def test_restart_of_a_worker_does_not_hide_the_tasks_that_it_has_lost(stage, con
     stage.worker("successor", dispatches=False, name="celery@dead")
     monkeypatch.setattr("coord_celery.monitoring.snapshot.Worker", lambda *fields: Worker(*fields[:3], time.time() + 60))
     monkeypatch.setattr("coord_celery.monitoring.states.Liveness.is_alive", lambda _, worker: worker.id != "dead")
-    assert console.worst() == (level, "1 task was lost with the worker celery@dead")
+    outlook = ", and will run again" if acks_late else ""
+    assert console.worst() == (level, f"1 task was lost with the worker celery@dead{outlook}")
 
 
 def test_worker_that_keeps_ending_is_reported(stage, console, monkeypatch):

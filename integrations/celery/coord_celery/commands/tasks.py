@@ -13,7 +13,7 @@ from celery import Celery
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.commands.table import table
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
-from coord_celery.monitoring.problem import LEVELS
+from coord_celery.monitoring.problem import LEVELS, sentences, without_repeated_advice
 from coord_celery.monitoring.projects import Projects
 from coord_celery.monitoring.task_info import State, TaskInfo
 from coord_celery.paths import name_of_app
@@ -108,11 +108,12 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     app, module = ctx.obj.app, ctx.find_root().params.get("app")
     overview = _read_overview(app, {name_of_app(app.main): measure_once(app, app.coord_link.client())})
     app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
-    for problem in overview.problems:
+    problems = overview.problems if as_json else without_repeated_advice(overview.problems)
+    for problem in problems:
         to_do = problem.to_do.replace("-A APP", app_option)
         fields: dict[str, object] = {"level": problem.level, "kind": problem.kind, "statement": problem.statement, "advice": to_do}
         fields |= {"about": problem.about, "subject": problem.subject, "changes": problem.changes}
-        text = ". ".join([problem.statement, to_do, *problem.changes])
+        text = sentences(problem.statement, to_do, *problem.changes)
         click.echo(json.dumps(fields) if as_json else escaped(f"{problem.level}: {text}."))
     if not (overview.problems or as_json):
         unchecked = f"; not checked: {overview.unchecked}" if overview.unchecked else ""

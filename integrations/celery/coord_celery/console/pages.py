@@ -17,11 +17,12 @@ from zoneinfo import ZoneInfo
 from starlette.routing import Route
 
 from coord_celery import paths
+from coord_celery.monitoring.checks.calls import misrouted_call_of
 from coord_celery.monitoring.history import TIMELINE_MAX, FullEvent, History, TaskRecord
 from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import Kind, Problem
+from coord_celery.monitoring.problem import Kind, Problem, without_repeated_advice
 from coord_celery.monitoring.projects import find_projects
 from coord_celery.monitoring.snapshot import Worker
 from coord_celery.monitoring.states import RECENT_S
@@ -151,6 +152,7 @@ class TaskPages:
             "result": next(results, ""),
             "failure": next(failures, None),
             "problems": _problems_of(overview, namespace.path, about="task", subject=task.id),
+            "misrouted": misrouted_call_of(task, namespace),
             "has_workers": bool(namespace.snapshot.workers),
             "steps": sorted(steps, key=attrgetter("since"))[:_TASK_ROWS],
             "steps_total": len(steps),
@@ -242,7 +244,8 @@ async def _read_events(visit: Visit, topic: str, history: History, record: TaskR
 
 def _problems_of(overview: Overview, namespace: str, *, about: str, subject: str) -> list[Problem]:
     wanted = (namespace, about, subject)
-    return [problem for problem in overview.problems if (problem.namespace, problem.about, problem.subject) == wanted]
+    problems = [problem for problem in overview.problems if (problem.namespace, problem.about, problem.subject) == wanted]
+    return list(without_repeated_advice(problems))
 
 
 def _lock_of(task: TaskInfo, namespace: Namespace) -> str:

@@ -15,7 +15,7 @@ from coord_celery.definition.hashed_keys import SECRET_NAMES
 from coord_celery.monitoring.checks.waits import gate_text
 from coord_celery.monitoring.monitor import matching
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import Kind, Repair
+from coord_celery.monitoring.problem import Kind, Repair, without_repeated_advice
 from coord_celery.monitoring.projects import find_projects, read_hidden_names
 from coord_celery.monitoring.snapshot import Reserved, reserved_keys
 from coord_celery.monitoring.task_info import State
@@ -94,7 +94,7 @@ class CeleryPlugin(Plugin):
     async def problems(self, visit: Visit) -> Sequence[WorkProblem]:
         overview = await self._pages.overview(visit)
         problems = []
-        for problem in overview.problems:
+        for problem in without_repeated_advice(overview.problems):
             statement = problem.statement
             if problem.namespace and len(overview.namespaces) > 1:
                 statement = f"In {problem.namespace}: {statement}"

@@ -21,13 +21,17 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
     name: str
     queue: str
     project: str
-    caller: str
-    host: str
-    error: str
+    caller: str = ""
+    host: str = ""
+    error: str = ""
 
     @property
     def origin(self) -> str:
-        return f"the task {self.caller}" if self.caller else f"a program on {self.host}"
+        if self.caller:
+            return f"the task {self.caller}"
+        if self.host:
+            return f"a program on {self.host}"
+        return "an unknown caller"
 
 
 class Arrivals:

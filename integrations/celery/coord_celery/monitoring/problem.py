@@ -1,8 +1,8 @@
 """`Problem`: one reason why tasks do not run, and what to do.  Texts have commands in `backquotes`."""
 
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Literal
 
@@ -111,6 +111,27 @@ class Problem:
     task: str = ""
     #: What has changed lately, and may be its cause.
     changes: Sequence[str] = ()
+    #: Problems of one kind with the same group have the same advice.  It is usually the name of the task; (): there is no group.
+    advice_group: tuple[str, ...] = ()
+    #: The details without the advice, for all but the first problem of a group.
+    details: str = ""
+
+
+def without_repeated_advice(problems: Iterable[Problem]) -> Iterator[Problem]:
+    """Yield the problems for a list that people read.  Only the first of each group keeps its advice, so `to_do` can be empty."""
+    advised = set[tuple[str, ...]]()
+    for problem in problems:
+        group = (problem.namespace, problem.kind, *problem.advice_group)
+        if problem.advice_group and group in advised:
+            yield replace(problem, to_do=problem.details)
+        else:
+            advised.add(group)
+            yield problem
+
+
+def sentences(*texts: str) -> str:
+    """Join the texts that are not empty, without the last full stop."""
+    return ". ".join(filter(None, texts))
 
 
 def plural(number: int, one: str, many: str) -> str:

@@ -31,6 +31,8 @@ ADMISSION_S = 5.0
 #: Ended tasks and dead workers count for the problem reports for this many seconds.  A task that is known to be queued only from
 #: its events is assumed to be at the broker for at most the same time.
 RECENT_S = 24 * 3600.0
+#: The detail of a lost task with `acks_late`.
+REDELIVERED = "the broker delivers it again"
 
 #: Matches the exception with which workers of releases before 0.4 report that they have sent a task back to the broker.
 _REQUEUED_EXCEPTION = re.compile(r"(?:SingletonConflict|CoordUnavailable)\(.*, '([^']*)'\)", re.DOTALL)
@@ -406,7 +408,7 @@ def _set_orphaned_state(task: TaskInfo, latest: Delivery) -> None:
     elif not worker.id and worker.status == "worker-offline":
         _set_state(task, State.UNKNOWN, latest.last, "its worker has shut down, and its release does not record Ignore")
     elif latest.acks_late:
-        _set_state(task, State.LOST, worker.last, "the broker delivers it again")
+        _set_state(task, State.LOST, worker.last, REDELIVERED)
     else:
         _set_state(task, State.LOST, worker.last, "its end was not recorded")
 

@@ -65,6 +65,10 @@ class TaskInfo(msgspec.Struct, gc=False):
     workflow: str = ""
 
     @property
+    def is_due_with_duplicates(self) -> bool:
+        return bool(self.duplicates) and self.due < time.time()
+
+    @property
     def shown_state(self) -> str:
         """The state by which pages count and list the task."""
         if self.state is State.QUEUED and self.due > time.time():

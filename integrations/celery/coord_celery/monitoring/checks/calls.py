@@ -1,25 +1,31 @@
 """Calls that do not reach a worker: they cannot be published, or are lost on their way.
 
-Both checks need events, and see only the calls that publishers record (`events/calls.py`).  A publisher records a limited
+The checks need events, and see only the calls that publishers record (`events/calls.py`).  A publisher records a limited
 number of calls a second for each task and queue, and none if the app's class overrides `send_task`.  A pool process leaves out the
 calls of its last second.  A call that Celery refuses for its arguments is not recorded.
+
+A call that has reserved a key needs no event if it names its queue, because its reservation has the options of the call.
 """
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from operator import attrgetter
+
+from msgspec.structs import replace
 
 from coord_celery.monitoring.apps import App, Queue
 from coord_celery.monitoring.arrivals import Sent
 from coord_celery.monitoring.history import History
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Problem, ago, first_names, quoted
+from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, quoted
 from coord_celery.monitoring.statistics import grouped
+from coord_celery.monitoring.task_info import State, TaskInfo
 from coord_celery.project import Project
 from coord_celery.reports.outcomes import kind_key
 from coord_celery.reports.queues import MEASURE_S, ServerReport
+from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.worker.membership import IDLE, MORE_QUEUES
 from coord_core.text import command_line
 
@@ -60,6 +66,7 @@ def check_lost_calls(namespace: Namespace) -> Iterator[Problem]:
         return
 
     known_tasks = namespace.snapshot.runs_by_kind
+    misrouted_counts = Counter[Sent]()
     for topic, history in namespace.histories.items():
         call_counts = _count_late_calls(history, namespace)
         own_batches = []
@@ -70,7 +77,90 @@ def check_lost_calls(namespace: Namespace) -> Iterator[Problem]:
 
         routes = grouped(own_batches, attrgetter("queue", "project"))
         for batches in islice(routes.values(), CHECKED_QUEUES_MAX):
-            yield from _check_route(namespace, topic, batches, call_counts)
+            if _is_misrouted(batches[0], namespace):
+                misrouted_counts.update({batch: call_counts[batch] for batch in batches})
+            else:
+                yield from _check_route(namespace, topic, batches, call_counts)
+
+    yield from _check_misrouted_calls(namespace, misrouted_counts)
+
+
+def _check_misrouted_calls(namespace: Namespace, unreserved_counts: Counter[Sent]) -> Iterator[Problem]:
+    """Report each queue that only calls name: the given calls, and those that have reserved a key.
+
+    A call with a key is reported from `LATE_S` after it was due until its reservation ends.  If it has duplicates, it is reported
+    as soon as it is due: as a notice until it is `LATE_S` old.
+    """
+    late_before = time.time() - LATE_S
+    call_counts = unreserved_counts.copy()
+    key_holders = dict[str, TaskInfo]()
+    reserved_tasks = [task for task in namespace.tasks if task.id in namespace.snapshot.reserved]
+    for task in sorted(reserved_tasks, key=attrgetter("since")):
+        call = misrouted_call_of(task, namespace)
+        if call is None:
+            continue
+        is_late = max(task.due, task.since) < late_before
+        blocks_calls = task.has_key and task.is_due_with_duplicates
+        if is_late or blocks_calls:
+            call_counts[call] += 1
+            if task.has_key:
+                key_holders.setdefault(call.queue, task)
+
+    for queue, batches in grouped(call_counts, attrgetter("queue")).items():
+        names, source = _describe_calls(batches, call_counts)
+        statement = f"Calls of {names} were sent to the queue {queue}, which no worker with the plugin consumes"
+        to_do = f"{source}. Check the queue's name, or start a worker: `{command_line('celery -A APP worker -Q', queue)}`"
+        if holder := key_holders.get(queue):
+            to_do += f". A call in that queue keeps its key, so after you fix the name, run {clear_command(holder)}"
+
+        level: Level = "warning" if min(batch.at for batch in batches) < late_before else "notice"
+        yield Problem(level, Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace.path, about="workers", subject=queue)
+
+
+def misrouted_call_of(task: TaskInfo, namespace: Namespace) -> Sent | None:
+    """Return the call of a task with a reserved key, if it went to a queue that no worker consumes or measures."""
+    reserved = namespace.snapshot.reserved.get(task.id)
+    if reserved is None or task.is_in_worker:
+        return None
+    if task.state not in (State.QUEUED, State.RETRYING):
+        return None
+    if namespace.snapshot.has_only_other_workers(reserved.queued.project):
+        return None  # its broker is wrong
+
+    call = _recorded_call(task, namespace) or _reserved_call(task, reserved.queued)
+    if call is not None and _is_misrouted(call, namespace):
+        return call
+    return None
+
+
+def _recorded_call(task: TaskInfo, namespace: Namespace) -> Sent | None:
+    for history in namespace.histories.values():
+        if call := history.arrivals.unreceived.get(task.id):
+            return replace(call, at=min(call.at, task.since))  # a call that is sent again keeps its age
+    return None
+
+
+def _reserved_call(task: TaskInfo, queued: QueuedTask) -> Sent | None:
+    """Return the call as its reservation describes it; None if that does not tell its queue."""
+    options = queued.options or {}
+    queue = options.get("queue")
+    if not isinstance(queue, str) or options.get("exchange"):
+        return None
+    return Sent(at=task.since, recorded=task.since, is_declared=True, name=task.name, queue=queue, project=queued.project.text)
+
+
+def _is_misrouted(call: Sent, namespace: Namespace) -> bool:
+    """Return whether the call's broker has workers, and none of them consumes or measures its queue."""
+    apps = _possible_receivers(Project.parse(call.project), namespace)
+    if not call.queue or not apps:
+        return False
+    _, queue = _find_queue(call.queue, apps)
+    return queue is None and _are_all_queues_known(namespace)
+
+
+def clear_command(task: TaskInfo) -> str:
+    """Return the command that frees the key of a queued task."""
+    return f"`{command_line('celery -A APP coord queue clear', task.name, task.key or '*')}`"
 
 
 def _count_late_calls(history: History, namespace: Namespace) -> Counter[Sent]:
@@ -79,7 +169,7 @@ def _count_late_calls(history: History, namespace: Namespace) -> Counter[Sent]:
     call_counts = Counter[Sent]()
     for task_id, batch in history.arrivals.unreceived.items():
         if task_id in namespace.snapshot.reserved:
-            continue  # `check_blocked_keys` reports it
+            continue  # left to `_check_misrouted_calls` and `check_blocked_keys`
         if now - REPORTED_S < batch.at < now - LATE_S:
             call_counts[batch] += 1
     return call_counts
@@ -98,10 +188,8 @@ def _check_route(namespace: Namespace, topic: str, batches: Sequence[Sent], call
     if not lost:
         return
 
-    names = first_names(sorted({batch.name for batch in lost}))
+    names, source = _describe_calls(lost, call_counts)
     last = max(lost, key=attrgetter("at"))
-    count = sum(call_counts[batch] for batch in lost)
-    source = f"At least {count:,} of them, the last {ago(last.at)} ago from {last.origin}"
 
     if not apps:
         workers_project = Project.of_owner(namespace.snapshot.workers[0].owner)
@@ -113,10 +201,14 @@ def _check_route(namespace: Namespace, topic: str, batches: Sequence[Sent], call
         statement = f"Calls of {names} were sent to the queue {queue_name}, and never reached a worker: {cause}"
         to_do = f"{source}. {advice}"
         yield Problem("warning", Kind.LOST_CALLS, statement, to_do, namespace.path, about="kind", subject=last.name)
-    elif _are_all_queues_known(namespace):
-        statement = f"Calls of {names} were sent to the queue {queue_name}, which no worker with the plugin consumes"
-        to_do = f"{source}. Check the queue's name, or start a worker: `{command_line('celery -A APP worker -Q', queue_name)}`"
-        yield Problem("warning", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace.path, about="workers", subject=queue_name)
+
+
+def _describe_calls(batches: Sequence[Sent], call_counts: Mapping[Sent, int]) -> tuple[str, str]:
+    """Return the names of their tasks, and a sentence with their number and origin."""
+    names = first_names(sorted({batch.name for batch in batches}))
+    last = max(batches, key=attrgetter("at"))
+    count = sum(call_counts[batch] for batch in batches)
+    return names, f"At least {count:,} of them, the last {ago(last.at)} ago from {last.origin}"
 
 
 def _possible_receivers(project: Project, namespace: Namespace) -> list[App]:

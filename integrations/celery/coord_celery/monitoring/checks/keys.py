@@ -3,8 +3,10 @@
 import math
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from operator import attrgetter
 
+from coord_celery.monitoring.checks.calls import clear_command, misrouted_call_of
 from coord_celery.monitoring.checks.waits import gate_text
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, Repair, ago, plural
@@ -40,7 +42,9 @@ def check_blocked_keys(namespace: Namespace) -> Iterator[Problem]:
                 continue
             if empty_at < task.since + MEASURE_S:
                 continue  # its message may be in a queue that has not been empty since it was sent
-            if is_late or _is_due_with_duplicates(task):
+            if misrouted_call_of(task, namespace) is not None:
+                continue  # `check_lost_calls` names its queue
+            if is_late or task.is_due_with_duplicates:
                 lost.append(task)
                 continue
 
@@ -77,10 +81,6 @@ def _project_without_workers(task: TaskInfo, namespace: Namespace) -> Project | 
     return None
 
 
-def _is_due_with_duplicates(task: TaskInfo) -> bool:
-    return bool(task.duplicates) and task.due < time.time()
-
-
 def _blocks_calls_while_running(task: TaskInfo, late_before: float) -> bool:
     if task.state is not State.RUNNING:
         return False
@@ -90,14 +90,17 @@ def _blocks_calls_while_running(task: TaskInfo, late_before: float) -> bool:
 def _wrong_broker(task: TaskInfo, project: Project, namespace: Namespace) -> Problem:
     statement = f"A call of {task.name} was published to {project}, which no worker uses"
     to_do = "Give its caller the `broker_url` of the workers, and call it again. Or start a worker for that broker"
-    return Problem("warning", Kind.BROKER, statement, to_do, namespace.path, about="task", subject=task.id)
+    return Problem(
+        "warning", Kind.BROKER, statement, to_do, namespace.path, about="task", subject=task.id, advice_group=(task.name,)
+    )
 
 
 def _key_of_running_task(task: TaskInfo, namespace: Namespace) -> Problem:
     statement = f"{plural(task.duplicates, 'call', 'calls')} of {_describe_call(task)} did not run"
     to_do = f"A task with this key has run for {ago(task.since)}. If it hangs, stop it: {terminate_command(task.id)}"
     repair = free_key_of(task.id, namespace)
-    return Problem("notice", Kind.BLOCKED_KEY, statement, to_do, namespace.path, about="task", subject=task.id, repair=repair)
+    problem = Problem("notice", Kind.BLOCKED_KEY, statement, to_do, namespace.path, about="task", subject=task.id, repair=repair)
+    return replace(problem, advice_group=(task.name,), details=f"The task {task.id} has run for {ago(task.since)}")
 
 
 def _keys_of_lost_messages(tasks: Sequence[TaskInfo], namespace: Namespace, late_before: float) -> Problem:
@@ -107,11 +110,10 @@ def _keys_of_lost_messages(tasks: Sequence[TaskInfo], namespace: Namespace, late
     if others:
         statement += f", and {plural(len(others), 'other key', 'other keys')}"
 
-    command = command_line("celery -A APP coord queue clear", task.name, task.key or "*")
     to_do = (
         f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, the first call after "
-        f"{PAUSE_S // 60} minutes sends it again; `{command}` frees the key at once. A worker of another deployment may take "
-        "messages, too: `celery -A APP inspect active_queues` lists all"
+        f"{PAUSE_S // 60} minutes sends it again; {clear_command(task)} frees the key at once. Also check that its queue has a "
+        "worker, and none of another deployment: `celery -A APP inspect active_queues` lists all"
     )
 
     key_path, _, _ = namespace.snapshot.reserved[task.id].path.rpartition("/")
@@ -139,7 +141,8 @@ def check_debounces(namespace: Namespace) -> Iterator[Problem]:
             call = gate_text(reserved.path, namespace.path)
             statement = f"{call} has not run for {ago(since)}: each call puts it off by its `debounce`, and calls do not stop"
             level: Level = "warning" if since < now - LONG_S else "notice"
-            yield Problem(level, Kind.DELAYED, statement, "Give it a `max_wait`", namespace.path, about="task", subject=task_id)
+            problem = Problem(level, Kind.DELAYED, statement, "Give it a `max_wait`", namespace.path, about="task", subject=task_id)
+            yield replace(problem, advice_group=(record.name,))
 
 
 def free_key_of(task_id: str, namespace: Namespace) -> Repair | None:

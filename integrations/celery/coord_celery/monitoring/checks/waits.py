@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LONG_S, Kind, Level, Problem, Repair, ago, plural, quoted
+from coord_celery.monitoring.problem import LONG_S, Kind, Level, Problem, Repair, ago, plural, quoted, sentences
 from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import State, TaskInfo
@@ -31,6 +31,8 @@ class _Explanation(NamedTuple):
     advice: str
     #: Whether time alone ends the wait.
     ends_by_itself: bool = False
+    #: What is particular to this key.  It stands before the advice.
+    details: str = ""
 
 
 def check_waiting(namespace: Namespace) -> Iterator[Problem]:
@@ -64,7 +66,8 @@ def _paused_limit(limit: LimitState, gate: Gate, key: str, namespace: Namespace)
 
 
 def _busy_gate(limit: LimitState, gate: Gate, namespace: Namespace) -> Problem:
-    statement, to_do, ends_by_itself = _explain_wait(gate, namespace, declared_limit=limit.info.limit)
+    statement, advice, ends_by_itself, details = _explain_wait(gate, namespace, declared_limit=limit.info.limit)
+    to_do = sentences(details, advice)
 
     level: Level
     if ends_by_itself:
@@ -78,7 +81,13 @@ def _busy_gate(limit: LimitState, gate: Gate, namespace: Namespace) -> Problem:
     is_lock_of_task = gate.path.endswith("/lock") and resource_at(gate.path) is not None
     if gate.holder and is_lock_of_task:
         repair = Repair("free", gate.path, gate.holder)
-    return Problem(level, Kind.WAITING, statement, to_do, namespace.path, about="lock", subject=gate.path, repair=repair)
+    problem = Problem(level, Kind.WAITING, statement, to_do, namespace.path, about="lock", subject=gate.path, repair=repair)
+
+    if resource := resource_at(gate.path):
+        name = resource.task
+    else:
+        name = limit.info.path or gate.path
+    return replace(problem, advice_group=(name, advice), details=details)
 
 
 def _with_waiting_tasks(problem: Problem, gate: Gate, count: int, known_tasks: Sequence[TaskInfo]) -> Problem:
@@ -88,13 +97,14 @@ def _with_waiting_tasks(problem: Problem, gate: Gate, count: int, known_tasks: S
         return replace(problem, task=task_name)
 
     statement = f"{problem.statement}: {plural(count, 'task waits', 'tasks wait')}"
-    to_do = problem.to_do
+    wait = ""
     if gate.waits_since:
         oldest = "The oldest"
         if task_name and not resource_at(gate.path):  # a task's own lock or limit already has the task's name
             oldest += f", of {task_name},"
-        to_do = f"{oldest} has waited for {ago(gate.waits_since)}. {to_do}"
-    return replace(problem, statement=statement, to_do=to_do, task=task_name)
+        wait = f"{oldest} has waited for {ago(gate.waits_since)}"
+    to_do = sentences(wait, problem.to_do)
+    return replace(problem, statement=statement, to_do=to_do, details=sentences(wait, problem.details), task=task_name)
 
 
 def _explain_wait(gate: Gate, namespace: Namespace, *, declared_limit: int) -> _Explanation:
@@ -140,9 +150,10 @@ def _explain_full_gate(gate: Gate, name: str, namespace: Namespace) -> _Explanat
         statement = f"The limit of {name} is full, {gate.taken:,} of {gate.limit:,}"
         advice = "Raise the limit, or make the tasks shorter"
 
+    details = ""
     if gate.held_since:
-        advice = f"{_describe_holder(gate, namespace)} has had it for {ago(gate.held_since)}. {advice}"
-    return _Explanation(statement, advice)
+        details = f"{_describe_holder(gate, namespace)} has had it for {ago(gate.held_since)}"
+    return _Explanation(statement, advice, details=details)
 
 
 def _describe_holder(gate: Gate, namespace: Namespace) -> str:

@@ -9,8 +9,8 @@ from operator import attrgetter
 from coord_celery.monitoring.checks.keys import free_key_of, terminate_command
 from coord_celery.monitoring.history import TaskRecord
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, plural
-from coord_celery.monitoring.states import RECENT_S
+from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, plural, sentences
+from coord_celery.monitoring.states import RECENT_S, REDELIVERED
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
 from coord_celery.paths import WORKFLOW_TASK
@@ -98,10 +98,12 @@ def _long_task(worker: WorkerInfo, task: LongTask, runs: Runs, namespace: Namesp
         to_do = f"It usually takes up to {show_duration(max(1.0, runs.longest))}"
     if worker.is_stopping:
         to_do += f", and {worker.name} cannot shut down before it ends"
+    details = f"{to_do}. Its id is {task.id}"
     to_do += f". If it hangs, stop it: {terminate_command(task.id)}"
 
     repair = free_key_of(task.id, namespace)
-    return Problem(level, Kind.LONG_TASK, statement, to_do, namespace.path, about="kind", subject=task.name, repair=repair)
+    problem = Problem(level, Kind.LONG_TASK, statement, to_do, namespace.path, about="kind", subject=task.name, repair=repair)
+    return replace(problem, advice_group=(task.name,), details=details)
 
 
 def _as_blocked_worker(problem: Problem, worker: WorkerInfo, task: LongTask, blocked_count: int, namespace: Namespace) -> Problem:
@@ -112,12 +114,20 @@ def _as_blocked_worker(problem: Problem, worker: WorkerInfo, task: LongTask, blo
         statement += f", {task.prefetched:,} of them prefetched by it"
         remedy = _PREFETCH_LESS
 
-    to_do = f"{problem.to_do}, and give it a `time_limit`. If not, {remedy}"
+    behind = ""
     other_kinds = [name for name in _kinds_waiting_for(worker, namespace) if name != task.name]
     if other_kinds:
         calls = [name + namespace.describe_caller(name) for name in other_kinds]
-        to_do += f". Behind it are calls of {first_names(calls)}"
-    return replace(problem, level="warning", kind=Kind.BLOCKED_WORKER, statement=statement, to_do=to_do)
+        behind = f"Behind it are calls of {first_names(calls)}"
+    return replace(
+        problem,
+        level="warning",
+        kind=Kind.BLOCKED_WORKER,
+        statement=statement,
+        to_do=sentences(f"{problem.to_do}, and give it a `time_limit`. If not, {remedy}", behind),
+        advice_group=(task.name, remedy),
+        details=sentences(problem.details, behind),
+    )
 
 
 def _kinds_waiting_for(worker: WorkerInfo, namespace: Namespace) -> list[str]:
@@ -188,8 +198,9 @@ def _check_received_tasks(
     else:
         return
 
-    to_do = f"{plural(len(held), 'task is', 'tasks are')} late there. {advice}"
-    yield Problem(level, Kind.HELD, statement, to_do, namespace.path, about="task", subject=oldest.id)
+    details = f"{plural(len(held), 'task is', 'tasks are')} late there"
+    problem = Problem(level, Kind.HELD, statement, sentences(details, advice), namespace.path, about="task", subject=oldest.id)
+    yield replace(problem, advice_group=(oldest.name, advice), details=details)
 
 
 def _ready_since(task: TaskInfo) -> float:
@@ -240,40 +251,77 @@ def check_lost_tasks(namespace: Namespace) -> Iterator[Problem]:
     """
     since = time.time() - RECENT_S
     lost_by_worker = dict[str, list[TaskInfo]]()
+    lost_workflows = set[str]()
     for task in namespace.tasks:
         if task.name == WORKFLOW_TASK and task.other:
+            if task.state is State.LOST:
+                lost_workflows.add(task.id)
             continue  # the step that has ended it is reported
         if task.state is State.LOST and task.since > since:
             lost_by_worker.setdefault(task.worker, []).append(task)
 
     for name, tasks in lost_by_worker.items():
-        yield from _check_tasks_lost_with(name, tasks, namespace)
+        yield from _check_tasks_lost_with(name, tasks, lost_workflows, namespace)
     yield from _check_gone_workers(namespace, except_names=lost_by_worker.keys())
 
 
-def _check_tasks_lost_with(worker_name: str, tasks: Sequence[TaskInfo], namespace: Namespace) -> Iterator[Problem]:
+def _check_tasks_lost_with(
+    worker_name: str, tasks: Sequence[TaskInfo], lost_workflows: Collection[str], namespace: Namespace
+) -> Iterator[Problem]:
     """Report the tasks until `REPORTED_S` after a worker with the same name is back.
 
     In that time, they are only a notice if all have `acks_late`, because the broker delivers them again.
+
+    `lost_workflows`: the ids of the workflows whose lock is gone.  Their steps do not run again, even with `acks_late`.
     """
+    returning = list[TaskInfo]()
+    others = list[TaskInfo]()
+    for task in tasks:
+        if task.detail == REDELIVERED and task.workflow not in lost_workflows:
+            returning.append(task)
+        else:
+            others.append(task)
+
     lost_at = max(task.since for task in tasks)
     back_at = _restart_time(worker_name, namespace, after=lost_at)
     level: Level = "warning"
     if back_at is not None:
         if back_at <= time.time() - REPORTED_S:
             return
-        if all(_is_acknowledged_late(namespace.record_of(task.id)) for task in tasks):
+        if not others:
             level = "notice"
 
-    names = first_names(sorted({task.name for task in tasks}))
     statement = f"{plural(len(tasks), 'task was', 'tasks were')} lost with the worker {worker_name}"
-    to_do = (
-        f"It was running {names}, {ago(lost_at)} ago. Tasks with `acks_late`, and "
-        "those that it had prefetched, come again by themselves: with Redis after `coord_redeliver_after` if that is set, and "
-        "otherwise after its `visibility_timeout`. Check what the other tasks have done, and call them again, unless the worker is "
-        "only frozen or cut off"
+    if not others:
+        statement += ", and will run again"
+    elif returning:
+        statement += f", and {len(returning):,} of them will run again"
+
+    details = f"It was running {_names_of(tasks)}, {ago(lost_at)} ago"
+    to_do = sentences(details, _advice_for_lost_tasks(returning, others))
+    problem = Problem(level, Kind.LOST_TASKS, statement, to_do, namespace.path, about="state", subject=State.LOST)
+    yield replace(problem, advice_group=(_names_of(returning), _names_of(others)), details=details)
+
+
+def _advice_for_lost_tasks(returning: Sequence[TaskInfo], others: Sequence[TaskInfo]) -> str:
+    advice = []
+    exception = "unless the worker is only frozen or cut off"
+    if len(others) == 1:
+        advice.append(f"Check what {_names_of(others)} has done, and call it again, {exception}")
+    elif others:
+        advice.append(f"Check what the runs of {_names_of(others)} have done, and call them again, {exception}")
+
+    if returning:
+        advice.append(f"Because of `acks_late`, {_names_of(returning)} will run again without a new call")
+    advice.append(
+        "The broker redelivers unacknowledged messages, including prefetched ones: Redis after `coord_redeliver_after` if that is "
+        "set, and otherwise after its `visibility_timeout`"
     )
-    yield Problem(level, Kind.LOST_TASKS, statement, to_do, namespace.path, about="state", subject=State.LOST)
+    return sentences(*advice)
+
+
+def _names_of(tasks: Sequence[TaskInfo]) -> str:
+    return first_names(sorted({task.name for task in tasks}))
 
 
 def _restart_time(worker_name: str, namespace: Namespace, *, after: float) -> float | None:
@@ -283,10 +331,6 @@ def _restart_time(worker_name: str, namespace: Namespace, *, after: float) -> fl
         if worker.since and worker.since > after:
             return worker.since
     return None
-
-
-def _is_acknowledged_late(record: TaskRecord | None) -> bool:
-    return record is not None and any(delivery.acks_late for delivery in record.deliveries)
 
 
 def _check_gone_workers(namespace: Namespace, *, except_names: Collection[str]) -> Iterator[Problem]:
