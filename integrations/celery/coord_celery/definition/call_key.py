@@ -338,6 +338,44 @@ def template_fields(template: str) -> frozenset[str]:
 # --- The key in the publisher -----------------------------------------------------------------------------------------------------
 
 
+def warn_of_guessed_key(task: Keyed, args: Any, kwargs: Any) -> None:
+    """Warn once for each task if the key of a call, or of one of its limits, uses a guessed parameter (`parameters.py`)."""
+    kwargs = kwargs or {}
+    if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):  # no positional arguments, or Celery refuses them
+        return
+    parameters = task._coord_parameters(is_passed_on=False)
+    if not parameters.opaque_layers:
+        return
+    if vars(task).get("_coord_warned_of_guess"):
+        return
+
+    names = _guessed_key_names(task, parameters.places(args, kwargs))
+    if names:
+        vars(task)["_coord_warned_of_guess"] = True
+        logger.warning(
+            "Task %s: coord cannot follow one of its decorators (or its class's __call__), and has guessed the position of %s for a"
+            " key.  If the decorator adds an argument, the key is wrong: calls can be dropped as duplicates, or take the wrong"
+            " lock.  Pass the arguments by name",
+            task.name,
+            ", ".join(sorted(names)),
+        )
+
+
+def _guessed_key_names(task: Keyed, places: Places) -> set[str]:
+    """Return the guessed parameters that the task's keys use.  A key of all arguments tells calls apart under any names."""
+    if not places.guessed:
+        return set()
+
+    options = task.coord_options
+    names = set(options._key_names or ())
+    for key in (options.key, *(limit.key for limit in options.limits)):
+        if isinstance(key, str):
+            names |= template_fields(key)
+        elif inspect.isfunction(key):
+            names |= places.guessed_for(key)
+    return names.intersection(places.guessed)
+
+
 def _key_in_worker(task: KeyedByTenant, args: Any, kwargs: Any, serializer: str) -> str:
     """Return the key that the worker will calculate.  Raises kombu's `EncodeError` if the call cannot be sent."""
     args = args or ()

@@ -8,12 +8,16 @@ Rule: an argument that is not found is reported as unknown.  The caller never ge
 Rule: a call that fits the declared signature has the names of that signature, unless a wrapper's source shows them to be wrong.
 Keys depend on the names, and workers of all releases must calculate the same keys.
 
+Rule: a wrapper that cannot be followed is assumed to pass the arguments on unchanged.  If the call would also fit with one more
+argument in front, such as a session, the parameters that this would change are reported as *guessed*.
+
 Where an argument is depends only on the *shape* of a call: the number of its positional arguments, and its keywords.  So it is
 looked for once for each shape.
 """
 
 import functools
 import inspect
+import itertools
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -138,7 +142,7 @@ class _Binding:
         self.named[parameter.name] = source
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class _Layer:
     """A function that a call passes through."""
 
@@ -151,6 +155,11 @@ class _Layer:
     #: Whether the function is behind a decorator without `functools.wraps`.
     is_hidden: bool
 
+    @property
+    def is_opaque(self) -> bool:
+        """Whether this is a wrapper whose positional arguments cannot be followed."""
+        return self.forwarding is not None and self.forwarding.positional is None
+
 
 def _signature_of(function: Any) -> Signature:
     options: dict[str, Any] = {}
@@ -160,6 +169,9 @@ def _signature_of(function: Any) -> Signature:
         return inspect.signature(function, **options)
     except (TypeError, ValueError):  # some C functions have no signature
         return _ANY_SIGNATURE
+
+
+_cached_signature_of = functools.lru_cache(maxsize=1024)(_signature_of)
 
 
 def _own_signature(wrapper: Any) -> Signature:
@@ -231,9 +243,12 @@ def _counts_as_body(wrapper: Any, forwarding: Forwarding) -> bool:
 
 
 class _ArgumentTrace:
-    """Follows the arguments of one shape of call through all layers."""
+    """Follows the arguments of one shape of call through all layers.
 
-    def __init__(self, layers: list[_Layer], args: list[Source], kwargs: dict[str, Source]) -> None:
+    `adding`: the opaque layers that are assumed to pass an argument of their own first.
+    """
+
+    def __init__(self, layers: list[_Layer], args: list[Source], kwargs: dict[str, Source], adding: Sequence[_Layer] = ()) -> None:
         #: The call's arguments, by each parameter name that the task's body or one of its wrappers has for them.
         self.given: dict[str, Given] = {}
         #: The defaults of the parameters that got no argument; None if a parameter's value is unknown.
@@ -244,6 +259,8 @@ class _ArgumentTrace:
         self.is_exact = True
         #: Whether a wrapper may have passed an argument on in a way that could not be traced.
         self.has_untraced = False
+        #: Whether the positional arguments fit all layers behind an opaque one.
+        self.fits = True
 
         hides_keywords = False
         for layer in layers:
@@ -251,6 +268,7 @@ class _ArgumentTrace:
             bound = _Binding(layer.signature, self_args + args, kwargs)
             if not self.is_exact and not bound.positions_fit:
                 # An earlier wrapper has changed the positional arguments in an unknown way, so follow only the keywords.
+                self.fits = False
                 if any(args):
                     self.has_untraced = True
                 bound = _Binding(layer.signature, self_args, kwargs)
@@ -271,6 +289,12 @@ class _ArgumentTrace:
             self.is_exact = False
             if forwarding.target is not None:
                 args = self_args + args
+            if layer in adding:
+                args = [None, *args]
+
+    def arguments_of(self, name: str) -> list[Given]:
+        """Return the arguments of the call that a parameter gets."""
+        return _arguments_in(self.given.get(name, self.of_body.get(name)))
 
     def _record_arguments(self, bound: _Binding, layer: _Layer) -> None:
         for name, source in bound.named.items():
@@ -293,6 +317,12 @@ class _ArgumentTrace:
                 self.has_untraced = True
         if hides_keywords and not bound.keywords_fit:
             self.has_untraced = True
+
+
+def _arguments_in(source: Source) -> list[Given]:
+    """Return the arguments of the call that are in the value of a named parameter, or of `*args`."""
+    members = source if isinstance(source, tuple) else (source,)
+    return [member for member in members if isinstance(member, Given)]
 
 
 def _may_be_wrapper(layer: _Layer, named_count: int) -> bool:
@@ -342,6 +372,38 @@ class Places:
         #: The index and name of each declared parameter that does not get the caller's argument at that index, because a wrapper
         #: passes it another argument.
         self.moved = self._moved_parameters()
+        self._call = args, kwargs
+        #: The guessed parameters, each with the arguments that it gets if the guess is wrong.
+        self.guessed = self._guessed_parameters(parameters)
+
+    def _guessed_parameters(self, parameters: "Parameters") -> dict[str, list[Given]]:
+        guessed: dict[str, list[Given]] = {}
+        opaque = parameters.opaque_layers
+        for start, end in itertools.combinations(range(len(opaque) + 1), 2):
+            shifted = _ArgumentTrace(parameters.layers, *self._call, adding=opaque[start:end])
+            if not shifted.fits:
+                continue
+            for name in (*self._trace.given, *shifted.given, *shifted.of_body):
+                arguments = shifted.arguments_of(name)
+                if arguments != self._trace.arguments_of(name) and self._is_found(name):
+                    guessed[name] = guessed.get(name) or arguments
+        return guessed
+
+    def _is_found(self, name: str) -> bool:
+        try:
+            return self.find(name) is not None
+        except KeyError:
+            return False
+
+    def guessed_for(self, key_function: FunctionType) -> set[str]:
+        """Return the parameters of a key function that get the wrong argument if the guess is wrong."""
+        bound = _Binding(_cached_signature_of(key_function), *self._call)
+        names = self.guessed.keys() & bound.named.keys()
+        if not bound.fits:  # the function gets its arguments by name
+            return names
+
+        # The function gets the call as it is, which is right if it has the caller's parameters and not the body's.
+        return {name for name in names if not set(self.guessed[name]).issubset(_arguments_in(bound.named[name]))}
 
     def _moved_parameters(self) -> set[tuple[int, str]]:
         moved = set()
@@ -417,6 +479,7 @@ class Parameters:
         self.declared = _signature_of(body)
         #: The functions that a call passes through, the body last.
         self.layers = _class_layers(kinds) + _decorator_layers(body)
+        self.opaque_layers = [layer for layer in self.layers if layer.is_opaque]
         self._places = functools.lru_cache(_SHAPES_MAX)(functools.partial(Places, self))
 
     def places(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Places:

@@ -33,7 +33,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.uuid import uuid
 
 from coord_celery.adapter.sending import Send
-from coord_celery.definition.call_key import key_of_message, set_tenant_header
+from coord_celery.definition.call_key import key_of_message, set_tenant_header, warn_of_guessed_key
 from coord_celery.definition.hashed_keys import hides_key, warn_of_hidden_arguments
 from coord_celery.errors import CoordUnavailable, DuplicateTask
 from coord_celery.events.calls import calls
@@ -158,6 +158,7 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
     if task is None or not hasattr(task, "coord_options"):
         return send(**options)
 
+    warn_of_guessed_key(task, args, kwargs)
     checks_duplicates = reserves is not False and hasattr(task, "singleton")
     if hides_key(task, options):
         warn_of_hidden_arguments(task)
