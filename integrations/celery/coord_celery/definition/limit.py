@@ -3,11 +3,14 @@
 Rule: a name has one set of numbers in an app.  The cluster uses those of the latest caller, so two sets would alternate.
 """
 
+import contextlib
 import math
+import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from email.utils import parsedate_to_datetime
 from functools import cached_property
 from numbers import Real
 from typing import Any, TypeGuard
@@ -37,6 +40,7 @@ _RATE_FORMS = 'a number of starts a second, or text such as "100/m" or "500/d"'
 _START_JITTER_S = 0.05
 #: The longest pause, and the longest time for which the cluster remembers its end, in seconds.
 _PAUSE_S_MAX = 365 * 86400
+_PAUSE_FORMS = 'a duration such as 30 or "5m", an HTTP date, or a datetime with a time zone'
 
 #: The limits of each app's tasks, by the name of the task.
 _limits_by_app: "WeakKeyDictionary[Celery, dict[str, Sequence[Limit]]]" = WeakKeyDictionary()
@@ -99,7 +103,7 @@ class Limit:
             raise TypeError(f"the limit {self.name!r} needs a key")
         return shared_path(self.name, hashed(app or current_app, str(key)))
 
-    def pause(self, duration: float | timedelta | str, key: object = None, app: Celery | None = None) -> float:
+    def pause(self, duration: float | timedelta | datetime | str | bytes, key: object = None, app: Celery | None = None) -> float:
         """Start no task that has this limit for a while, on any worker.  Return for how many seconds it is paused now.
 
             if response.status_code == 429:
@@ -107,18 +111,19 @@ class Limit:
 
         Running tasks go on.  Of two pauses, the later end counts.  With `task_always_eager` it does nothing.
 
-        `duration`: seconds, a `timedelta`, or text such as "30" or "5m".  `key`: pause only this key; by default all keys.
+        `duration`: seconds, a `timedelta`, or text such as "30" or "5m"; or the end, as an HTTP date or a `datetime` with a time
+        zone.  Zero, a negative duration or a past date pauses nothing, and ends no pause.
+        `key`: pause only this key; by default all keys.
         `app`: by default the one whose tasks have this limit, or else the current app.
 
-        Raises `ValueError` for an invalid duration, and `CoordUnavailable` if the cluster does not answer.
+        Raises `ValueError` if the duration is invalid or above a year, and `CoordUnavailable` if the cluster does not answer.
         """
-        if isinstance(duration, str):
-            seconds = parse_duration(duration)
-        else:
-            seconds = arguments.seconds(duration)
-        if not 0 <= seconds <= _PAUSE_S_MAX:
-            raise errors.InvalidRequest(f"a pause must be from 0 seconds to a year, not {duration!r}", field="duration")
-        return self._set_pause(seconds, key, app)
+        seconds = _pause_seconds(duration)
+        if not math.isfinite(seconds):
+            raise errors.InvalidRequest(f"a pause must be {_PAUSE_FORMS}, not {duration!r}", field="duration")
+        if seconds > _PAUSE_S_MAX:
+            raise errors.InvalidRequest(f"a pause must be over within a year, and {duration!r} is not", field="duration")
+        return self._set_pause(max(0, seconds), key, app)
 
     def resume(self, key: object = None, app: Celery | None = None) -> bool:
         """End the pause that `pause` has started with the same `key`; return False if there is none.  Raises as `pause` does."""
@@ -214,6 +219,35 @@ def limits_of(app: Celery) -> dict[str, Limit]:
         for limit in limits:
             limits_by_root[limit._root] = limit
     return limits_by_root
+
+
+def _pause_seconds(duration: object) -> float:
+    """Return the seconds until a pause ends: negative if its end is in the past, and NaN if the value is invalid."""
+    if isinstance(duration, bytes):
+        duration = duration.decode("ascii", errors="replace")
+    if isinstance(duration, str):
+        return _parse_pause(duration.strip())
+    if not isinstance(duration, datetime):
+        return arguments.seconds(duration)
+    if duration.utcoffset() is None:  # it could be local time or UTC
+        return math.nan
+    return duration.timestamp() - time.time()
+
+
+def _parse_pause(text: str) -> float:
+    """Like `_pause_seconds`, for a duration as text or an HTTP date."""
+    with contextlib.suppress(ValueError):
+        if text.startswith("-"):
+            return -parse_duration(text[1:])
+        return parse_duration(text)
+
+    try:
+        end = parsedate_to_datetime(text)
+    except (ValueError, OverflowError):
+        return math.nan
+    if end.tzinfo is None:  # HTTP's asctime format names no time zone, and is in UTC
+        end = end.replace(tzinfo=UTC)
+    return end.timestamp() - time.time()
 
 
 def _uses_cluster(app: Celery) -> bool:
