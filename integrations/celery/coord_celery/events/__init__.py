@@ -11,6 +11,7 @@ recorder    the thread that publishes events to the topic; with "sync", a messag
 dispatcher  Celery's event dispatcher, which also passes events to the recorder
 bootsteps   the bootsteps that add these to a worker
 handlers    `@on_event`
+event_types warns of a handler whose event type is probably a mistake
 calling     runs async handlers and generators to their end
 consumers   call the handlers of each group, from the position that the group has committed
 receiver    `TopicReceiver`, a `celery.events.EventReceiver` that reads the topic

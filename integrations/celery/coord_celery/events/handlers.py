@@ -12,13 +12,11 @@ from functools import partial
 from types import BuiltinMethodType, FrameType, MethodType
 from typing import Any, NamedTuple, TypeVar
 
+from coord_celery.events.event_types import ANY, warn_of_mistaken_types
 from coord_celery.events.records import Event
 from coord_core.client.for_plugins import From
 
 F = TypeVar("F", bound=Callable[[Event], Any])
-
-#: Matches all event types.
-ANY = "*"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +104,7 @@ def on_event(*types: str, group: str, start: From = "earliest", attempts: int = 
     `celery -A shop coord events` runs the handlers.  A handler is any callable, also an `async def` function.  Each call gets its
     own copy of the event, as a dictionary.
 
-    `types`: such as "task-failed" and "worker-offline", or "*" for all events.
+    `types`: such as "task-failed" and "worker-offline", or "*" for all events.  A type that looks like a mistake logs a warning.
     `group`: the cluster remembers under this name the position of the handlers.  Handlers of a group wait for each other.
     `start`: where a new group starts: "earliest", "latest", an offset, a datetime, or a timedelta ago.
     `attempts`: after this many exceptions for one event, with growing pauses, the event is published on `<topic>/dead/<group>`.
@@ -118,6 +116,7 @@ def on_event(*types: str, group: str, start: From = "earliest", attempts: int = 
         raise ValueError('@on_event needs event types, such as @on_event("task-failed", group="billing")')
     if not (hasattr(attempts, "__index__") and attempts >= 1):
         raise ValueError(f"attempts of @on_event must be a whole number from 1, not {attempts!r}")
+    warn_of_mistaken_types(types, f"@on_event(group={group!r})")
 
     def register(function: F) -> F:
         if not callable(function):

@@ -6,12 +6,13 @@ Programs written for Celery's receiver work with it: a mapping of handlers, `cel
 
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from celery.events.receiver import EventReceiver
 
 from coord_celery.events.calling import run_to_end
+from coord_celery.events.event_types import warn_of_mistaken_types
 from coord_celery.events.records import Event, decode_strictly
 from coord_celery.events.settings import EventsSettings
 from coord_core.client.for_plugins import From
@@ -35,6 +36,8 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
 
     def __init__(self, channel: Any = None, handlers: Any = None, *args: Any, start: From = "earliest", **options: Any) -> None:
         super().__init__(None, handlers, *args, **options)
+        if isinstance(handlers, Mapping):  # Celery accepts any object with the method `get`
+            warn_of_mistaken_types(handlers, "TopicReceiver")
         self._from = start
         #: The id of the topic at the last read; 0 before the first one.  A recreated topic has a new id.
         self._number = 0
