@@ -111,7 +111,7 @@ def _check_misrouted_calls(namespace: Namespace, unreserved_counts: Counter[Sent
         statement = f"Calls of {names} were sent to the queue {queue}, which no worker with the plugin consumes"
         to_do = f"{source}. Check the queue's name, or start a worker: `{command_line('celery -A APP worker -Q', queue)}`"
         if holder := key_holders.get(queue):
-            to_do += f". A call in that queue keeps its key, so after you fix the name, run {clear_command(holder)}"
+            to_do += f". These calls keep their keys. If the name was wrong, clear each key, as in {clear_command(holder)}"
 
         level: Level = "warning" if min(batch.at for batch in batches) < late_before else "notice"
         yield Problem(level, Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace.path, about="workers", subject=queue)
