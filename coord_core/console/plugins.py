@@ -21,6 +21,9 @@ LEVELS = ("error", "warning", "notice")
 #: Healthy work has notices, too, so they are only listed.  But with one of these kinds, "No problem found" would mislead.
 _HEADLINE_NOTICES = ("unknown", "limit_paused")
 
+#: The path of a lock, without the client's namespace, and the label of one of its holders or waiters.
+PathAndLabel = tuple[str, str]
+
 
 @dataclass(frozen=True, slots=True)
 class Section:
@@ -152,6 +155,10 @@ class Plugin:
     async def lock(self, visit: "Visit", path: str, labels: Sequence[str]) -> LockNotes:
         return LockNotes()
 
+    async def titles(self, visit: "Visit", parties: Sequence[PathAndLabel]) -> Mapping[PathAndLabel, str]:
+        """Return what pages show before the labels that are only ids, such as "shop.report on w1@host"."""
+        return {}
+
 
 class Plugins:
     """Calls all plugins of one console and combines their results."""
@@ -204,3 +211,10 @@ class Plugins:
         buttons = [each for notes in found for each in notes.buttons]
         instead_of_break = next(filter(None, (notes.instead_of_break for notes in found)), "")
         return LockNotes(links, sections, buttons, instead_of_break=instead_of_break)
+
+    async def titles(self, visit: "Visit", parties: Sequence[PathAndLabel]) -> Mapping[PathAndLabel, str]:
+        labelled = [(path, label) for path, label in parties if label]
+        if not labelled:
+            return {}
+        found = await asyncio.gather(*(plugin.titles(visit, labelled) for plugin in self.all))
+        return {party: title for titles in found for party, title in titles.items()}

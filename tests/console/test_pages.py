@@ -240,7 +240,7 @@ async def test_search_finds_a_parked_task(browser: Browser, client: AsyncClient)
             await client.parking("/celery/apps/shop/waiting").park(name, task, b"", lock=name)
         found = await browser.get("/locks?q=task-b")
         assert "shop.report 7 task-b" in found.text
-        assert "waits for its lock" in found.text
+        assert "waiting for its lock" in found.text
         assert "task-a" not in found.text
         assert 'data-label="waiting"><b>2</b>' in (await browser.get("/locks?q=shop.report")).html
 

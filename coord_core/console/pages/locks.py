@@ -1,7 +1,7 @@
 """The pages about locks: their holders, their waiters, and the reason for the wait."""
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
 from typing import Any
@@ -14,7 +14,7 @@ from coord_core.console.search import SEARCH_FRESH_S, Searches, SearchResult, To
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import WrongType
 from coord_core.health.explain import explain, explain_pause, how_it_ended, is_free, kind_of, what_frees
-from coord_core.protocol.locks import BY_NAME, LastHolder, ListCursor, LockState
+from coord_core.protocol.locks import BY_NAME, LastHolder, ListCursor, ListedLock, LockState
 
 #: Maximum number of holders, and of waiters, on the page of a lock.
 LISTED_MAX = 200
@@ -26,7 +26,7 @@ _SEARCH_TIMEOUT_S = 20.0
 async def locks(visit: Visit) -> Page:
     """List locks: those that clients wait for first, or those that a search finds."""
     text, after = visit.given("q").strip(), visit.given("after")
-    facts: dict[str, Any] = {"q": text, "after": after, "queues": None, "sections": ()}
+    facts: dict[str, Any] = {"q": text, "after": after, "queues": (), "sections": ()}
     if text and not text.startswith("/"):
         searches: Searches = visit.request.app.state.searches
         try:
@@ -39,17 +39,21 @@ async def locks(visit: Visit) -> Page:
         except TooManySearches as error:
             return Page("search_waits", {"q": text, "message": error.message}, status=HTTPStatus.SERVICE_UNAVAILABLE)
         facts["sections"] = await visit.plugins.search(visit, text)
-        return Page("locks", {**facts, **_result_variables(visit, found)}, refresh_s=int(SEARCH_FRESH_S))
+        return Page("locks", {**facts, **await _result_variables(visit, found)}, refresh_s=int(SEARCH_FRESH_S))
     cursor = ListCursor(BY_NAME, visit.client.namespace + after) if after else None
     found = await visit.ask(("locks", text, after), lambda client: by_name(client, visit.plugins, text, cursor))
     if not text and not after:
         facts["queues"] = (await visit.ask("queues", lambda client: longest_queues(client, visit.plugins))).rows
-    return Page("locks", {**facts, **_result_variables(visit, found)})
+    return Page("locks", {**facts, **await _result_variables(visit, found, facts["queues"])})
 
 
-def _result_variables(visit: Visit, found: SearchResult) -> Mapping[str, Any]:
+async def _result_variables(visit: Visit, found: SearchResult, queues: Sequence[ListedLock] = ()) -> Mapping[str, Any]:
     following = None if found.next is None else found.next.after.removeprefix(visit.client.namespace)
-    return {"found": found, "next": following}
+    parties = [(waiter.path, waiter.party.owner.label) for waiter in found.waiters]
+    for row in (*queues, *found.rows):
+        if row.holder is not None:
+            parties.append((row.path.removeprefix(visit.client.namespace), row.holder.owner.label))
+    return {"found": found, "next": following, "titles": await visit.plugins.titles(visit, parties)}
 
 
 @page
@@ -100,6 +104,7 @@ async def lock(visit: Visit) -> Page:
         "work": visit.plugins.work_at(name),
         "is_internal": visit.plugins.is_internal(name),
         "notes": await visit.plugins.lock(visit, name, labels),
+        "titles": await visit.plugins.titles(visit, [(name, label) for label in labels]),
         "command": f"coord locks {'why' if is_free(state) else 'show'} {shlex.quote(name)}",
     }
     return Page("lock", facts)

@@ -54,7 +54,7 @@ def test_hidden_argument_is_on_no_page_and_its_links_work(app, consoles, call):
             pages[kind] = console.get(link)
             waiting += map(unescape, re.findall(r'<a[^>]* href="(/[^"]*)"', pages[kind].html))
     assert [link for link, page in pages.items() if SECRET in page.html.replace("<wbr>", "") or page.status != 200] == []
-    assert f"Task {task_id} has had it" in pages["/locks/show?name="].text
+    assert "pay on celery@w1 has had it" in pages["/locks/show?name="].text
     assert 'user="anna",iban=***' in pages["/locks"].text
     assert "Nothing found" in console.get(f"/locks?q={SECRET[:8]}").text
     assert console.get("/locks/show?name=~encrypted~old").status == 404

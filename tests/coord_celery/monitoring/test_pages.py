@@ -461,3 +461,32 @@ def test_workflow_keeps_its_name_and_ends_with_its_last_step(stage, console, ste
 def started_workflow(task_id):
     events = delivery(task_id, "started", "coord-ignored", name="coord.workflow", exception="Ignore('Replaced by new task')")
     return [events[0] | {"coord": {"key": "/nightly"}}, *({**each, "name": None} for each in events[1:])]
+
+
+@pytest.mark.parametrize("path", [LOCK, permits_path("shop.sync", "7"), "/crm"])
+def test_holder_is_shown_by_its_task_and_worker_and_then_its_id(stage, console, url, project, path):
+    stage.worker()
+    if path == LOCK:
+        stage.hold("first")
+    else:
+        assert stage.client.semaphore(path, 3, label="first").acquire(0)
+    if path == "/crm":  # only events tell which task holds a shared limit
+        stage.publish(delivery("first", "started"))
+    stage.hold("backup", "/jobs/backup")
+
+    with coord_core.connect(f"{url}{project}?ttl=60s&timeout=60s") as on_same_host:
+        Stage(on_same_host).worker("w2", dispatches=False)
+        for page in ("/locks", "/locks?q=first", "/locks/show?" + urlencode({"name": project + path})):
+            assert "shop.sync on celery@w1 first" in console.get(page).text
+    assert "/jobs/backup backup pid" in console.get("/locks").text
+
+
+@in_one_namespace
+def test_page_of_a_kind_has_one_word_for_each_state_and_says_that_reports_lag(stage, console):
+    stage.worker()
+    stage.hold("first")
+    stage.park("second")
+    stage.outcomes("succeeded")
+    text = console.get("/work/kind?project=/shop&name=shop.sync").text
+    for expected in ("1 running 1 waiting", "first running", "second waiting for its lock", "can be some minutes behind"):
+        assert expected in text

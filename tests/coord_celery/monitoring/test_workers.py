@@ -40,9 +40,9 @@ def test_pages_show_the_history_of_each_task(monitored_shop, console, pool):
     first = start(monitored_shop, "in_turn")
     second = monitored_shop.app.tasks["monitored.in_turn"].delay(7)
     monitored_shop.wait_parked(second)
-    page_with(console, f"/work/task?id={second.id}", "Waits for its lock", "it is next", f"Held by{first}", "Parked")
+    page_with(console, f"/work/task?id={second.id}", "Waiting for its lock", "it is next", f"Held by{first}", "Parked")
     lock = console.get(f"/locks/show?name={quote('/celery/singleton/monitored.in_turn/key=7/lock')}")
-    assert f"Task {first} has had it" in lock.text
+    assert f"monitored.in_turn on {worker.name}@localhost has had it" in lock.text
     assert f'href="/work/task?id={second.id}"' in lock.html
     page_with(console, "/", "The lock of monitored.in_turn (key=7) is held: 1 task waits")
     page_with(console, "/work/workers", f"{worker.name}@localhost", f"5 × {pool.removesuffix('s')}")

@@ -1,7 +1,7 @@
 """`CeleryPlugin`: adds Celery's tasks to the console's own pages."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,14 +13,14 @@ from coord_celery.console.pages import PROJECTS, TaskPages, link_to, shared_cont
 from coord_celery.console.repairs import Repairs, button_for
 from coord_celery.definition.hashed_keys import SECRET_NAMES
 from coord_celery.monitoring.checks.waits import gate_text
-from coord_celery.monitoring.monitor import matching
+from coord_celery.monitoring.monitor import Overview, matching
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import Kind, Repair, without_repeated_advice
 from coord_celery.monitoring.projects import find_projects, read_hidden_names
 from coord_celery.monitoring.snapshot import Reserved, reserved_keys
-from coord_celery.monitoring.task_info import State
+from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
 from coord_core import AsyncClient, errors
-from coord_core.console.plugins import Button, Frame, Home, LockNotes, MenuItem, Plugin, Section, WorkProblem
+from coord_core.console.plugins import Button, Frame, Home, LockNotes, MenuItem, PathAndLabel, Plugin, Section, WorkProblem
 from coord_core.console.visit import Visit
 
 _LOT_PATTERN = re.compile(r"(.*)/celery/apps/[^/]+/(?:waiting|refused|waiting-[0-9a-f]{12})")
@@ -31,7 +31,7 @@ _SEARCH_ROWS = 20
 #: Maximum number of rows in each table of the first page.  Those with a problem come first.
 _HOME_ROWS = 10
 _MENU = (MenuItem("/work", "Tasks"), MenuItem("/work/workers", "Workers"), MenuItem("/work/beat", "Schedules"))
-#: How long the page of a lock waits for the list of tasks, in seconds.
+#: How long a page about locks waits for the list of tasks, in seconds.
 _LINKS_TIMEOUT_S = 0.5
 
 
@@ -173,6 +173,18 @@ class CeleryPlugin(Plugin):
                 return LockNotes(links, sections, [button])
         return LockNotes(links, sections)
 
+    async def titles(self, visit: Visit, parties: Sequence[PathAndLabel]) -> Mapping[PathAndLabel, str]:
+        try:
+            overview = await self._pages.overview(visit, first_s=_LINKS_TIMEOUT_S)
+        except errors.CoordError:
+            overview = Overview(namespaces=(), is_cut=True)
+
+        titles = {}
+        for path, label in parties:
+            if title := _title_of(path, label, overview):
+                titles[path, label] = title
+        return titles
+
     async def _notes_on_shared_limit(self, visit: Visit, path: str, labels: Sequence[str]) -> LockNotes:
         """Return the notes for a lock that may be a `Limit`.  Its holders can be tasks or other programs."""
         links = {}
@@ -188,6 +200,27 @@ class CeleryPlugin(Plugin):
                 if button := _pause_or_resume_button(visit, namespace, path):
                     buttons.append(button)
         return LockNotes(links, buttons=buttons)
+
+
+def _title_of(path: str, label: str, overview: Overview) -> str:
+    """Return the task and the worker that a label stands for, as far as they are known."""
+    for namespace in overview.namespaces:
+        task = overview.by_id.get((namespace.path, label))
+        if task is not None and path.startswith(f"{namespace.path}/"):
+            return _describe_task(task)
+
+    resource = paths.resource_at(path)
+    if resource is not None and paths.is_uuid(label):
+        return resource.task
+    return ""
+
+
+def _describe_task(task: TaskInfo) -> str:
+    if not task.worker or task.state in PENDING:
+        return task.name
+    if task.name == paths.WORKFLOW_TASK:
+        return task.name  # its steps run on any worker
+    return f"{task.name or 'A task'} on {task.worker}"
 
 
 def _pause_or_resume_button(visit: Visit, namespace: Namespace, path: str) -> Button | None:

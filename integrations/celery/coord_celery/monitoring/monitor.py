@@ -32,7 +32,7 @@ from coord_core import AsyncClient, errors
 #: Maximum number of topics that a monitor indexes.
 HISTORIES_MAX = 50
 
-#: Search terms for states, so that a search also matches the verbs that the pages show.
+#: Search terms for states, so that a search also matches their verbs.
 _STATE_SEARCH_TERMS = {State.RUNNING: "running runs", State.WAITING: "waiting waits"}
 
 

@@ -58,6 +58,8 @@ class Worker:
     #: The worker's details; None for releases before 0.4, whose workers do not register in the membership group.
     info: WorkerInfo | None = None
     since: float | None = None
+    #: The session that the worker shares with its pool processes; None if `info` is.
+    session: int | None = None
 
     @property
     def is_reporting(self) -> bool:
@@ -145,6 +147,7 @@ class Holding:
     path: str
     since: float
     owner: Owner
+    session: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -410,7 +413,7 @@ async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> Non
         for holder in await _read_holders(client, path, row):
             if task_id := holder.owner.label:
                 since = time.time() - holder.since_ms / 1000
-                snapshot.holdings.setdefault(task_id, Holding(path, since, holder.owner))
+                snapshot.holdings.setdefault(task_id, Holding(path, since, holder.owner, holder.session))
 
     rows |= await _list_shared_limits(client, snapshot.gates)
     for path, row in rows.items():
@@ -469,7 +472,7 @@ async def _read_workers(client: AsyncClient, groups: Sequence[str], snapshot: Sn
             if info is None:
                 continue
             since = time.time() - member.since_ms / 1000
-            registered[info.id] = Worker(app, member.owner, info, since)
+            registered[info.id] = Worker(app, member.owner, info, since, member.session)
             unregistered.pop((app, member.owner.host, member.owner.pid), None)
     snapshot.workers = [*registered.values(), *unregistered.values()]
 

@@ -160,7 +160,7 @@ def _is_long_undelivered(task: TaskInfo, snapshot: Snapshot) -> bool:
 def _set_from_holding(task: TaskInfo, holding: Holding, snapshot: Snapshot) -> None:
     path = holding.path if resource_at(holding.path) else ""
     _set_state(task, State.RUNNING, holding.since, path=path)
-    task.worker = task.worker or _name_of_worker(snapshot, holding.owner.host)
+    task.worker = task.worker or _name_of_worker(snapshot, holding)
     task.is_in_worker = True
 
 
@@ -195,8 +195,13 @@ def _set_state(task: TaskInfo, state: State, since: float, detail: str = "", *, 
     task.other = ""
 
 
-def _name_of_worker(snapshot: Snapshot, host: str) -> str:
-    """Return the name of the worker on a host.  Without events, only the machine is known, because the holder is a pool process."""
+def _name_of_worker(snapshot: Snapshot, holding: Holding) -> str:
+    """Return the name of the holder's worker, or else of its machine."""
+    for worker in snapshot.workers:
+        if worker.info is not None and worker.session == holding.session:
+            return worker.info.name
+
+    host = holding.owner.host
     names = [worker.info.name for worker in snapshot.workers if worker.info is not None and worker.owner.host == host]
     if len(names) == 1:
         return names[0]
