@@ -9,15 +9,18 @@ from unittest.mock import Mock
 import pytest
 from celery import Celery
 from celery.events.state import State
-from celery.exceptions import ImproperlyConfigured
+from celery.exceptions import Ignore, ImproperlyConfigured
 from coord_celery import init_app, on_event
 from coord_celery.events import bootsteps, calling
 from coord_celery.events.buffer import Buffer, Gap
 from coord_celery.events.consumers import EventConsumers
 from coord_celery.events.details import Details
 from coord_celery.events.receiver import TopicReceiver
+from coord_celery.events.recorder import Recording
 from coord_celery.events.records import encode, identify, in_batches
 from coord_celery.events.settings import EventsSettings
+from coord_celery.monitoring.history import History
+from coord_celery.paths import WORKFLOW_TASK
 
 import coord_core
 from coord_core.client.resources.topic_data import check_batch
@@ -279,6 +282,22 @@ def test_events_are_recorded_but_not_sent_to_a_broker_for_which_celery_has_no_ev
         dispatcher.flush()
     assert recorder.record.called == has_recorder
     assert not (tmp_path / "broker.db").exists()
+
+
+@pytest.mark.parametrize(("name", "shown"), [("first", ("successor", "7")), (WORKFLOW_TASK, (WORKFLOW_TASK, "/nightly"))])
+def test_end_of_a_replaced_task_keeps_the_name_and_key_in_the_console(name, shown):
+    recorder = Mock()
+    request = Mock(request_dict={"id": "1"}, hostname="w1", kwargs={"coord_workflow": {"name": "/nightly"}}, delivery_info={})
+    request.name = request.task.name = name
+    request.task.coord_options = None
+    Recording(recorder, request).failed(Ignore(), Details(key="7"))
+    end, _ = recorder.record.call_args.args
+
+    history = History()
+    received = [{"type": "task-received", "uuid": "1", "name": each} for each in (name, "successor")]
+    for offset, event in enumerate([*received, end]):
+        history._add_record(encode(identify(event)).payload, offset, published=1)
+    assert (history.tasks["1"].name, history.tasks["1"].key) == shown
 
 
 def test_on_event_requires_event_types():

@@ -81,6 +81,37 @@ def test_celery_event_state_built_from_the_topic_has_every_task(make_recorded_sh
     assert {retries for task, kind, retries, _ in records if (task, kind) == (retried.id, "task-started")} == {0, 1}
 
 
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])
+def test_event_that_ends_a_task_has_its_name_only_on_the_topic(make_recorded_shop, pool):
+    shop = make_recorded_shop(include=["tests.coord_celery.events.endings"])
+    shop.start_worker("-E", "-P", pool, "-c", "2")
+    calls = [(how, {}) for how in ("succeed", "fail", "ignore", "reject", "retry")]
+    calls += [("succeed", {"expires": -1}), ("fail", {"shadow": "alias"})]
+    if pool in ("prefork", "gevent"):
+        calls.append(("hang", {"time_limit": 1}))
+    if pool == "prefork":
+        calls.append(("die", {}))
+
+    def ends(found):
+        return [event for event in found if "uuid" in event and event["type"] not in ("task-received", "task-started")]
+
+    at_broker = []
+    with shop.app.connection_for_read() as connection:
+        receiver = shop.app.events.Receiver(connection, handlers={"*": at_broker.append})
+        with receiver.consumer_context(wakeup=True) as (listening, _, _):
+            while not at_broker:  # a heartbeat shows that the receiver has subscribed
+                listening.drain_events(timeout=60)
+            names = {shop.app.send_task("end", [how], **options).id: options.get("shadow", "end") for how, options in calls}
+            names[shop.app.send_task("nobody's").id] = "nobody's"
+            until(lambda: ids(ends(events(shop))) == set(names), "all tasks have ended")
+            while len(ids(ends(at_broker))) < len(ids(event for event in ends(events(shop)) if event["type"] != "coord-ignored")):
+                listening.drain_events(timeout=60)
+
+    assert {(event["uuid"], event.get("name")) for event in ends(events(shop))} == set(names.items())
+    assert [event for event in ends(at_broker) if "name" in event] == []
+
+
 @pytest.mark.more
 def test_killed_worker_has_acknowledged_only_tasks_whose_events_are_on_the_topic(make_recorded_shop, cluster):
     """With `sync`, the messages of finished tasks stay unacknowledged while the cluster does not answer."""

@@ -18,6 +18,7 @@ from uuid import uuid4
 from celery.events import Event as new_event
 from celery.exceptions import TimeLimitExceeded
 from celery.utils.saferepr import saferepr
+from msgspec.structs import replace
 
 from coord_celery.copies import is_redelivered
 from coord_celery.definition.limit import rate_text
@@ -184,7 +185,11 @@ class Recording:
         self._deferred_ack: Callable[[], object] | None = None
         facts = request.request_dict
         self._delivery = TaskDelivery(facts["id"], facts.get("retries") or 0, uuid4().hex, bool(self._task.acks_late))
-        recorder.arrived = self._delivery, _details_at_arrival(request)
+        #: The name in `task-received`: the call's `shadow`, if it has one.
+        self._name = request.name
+        details = _details_at_arrival(request)
+        self._key_at_arrival = details.key
+        recorder.arrived = self._delivery, details
 
     @classmethod
     def of(cls, request: Any) -> "Recording | None":
@@ -192,12 +197,20 @@ class Recording:
         return None if recorder is None else cls(recorder, request)
 
     def send_event(self, send: Callable[..., object], type: str, details: Details | None, process: int | None) -> None:
-        details = Details(process=process or 0) if type == _FIRST_EVENT else details
-        # Add the task's name to `task-revoked`: a task that is revoked on arrival has no other event with its name.
-        own = (details or Details()).field() | ({"name": self._task.name} if type == _REVOKED else {})
-        send(delivery=self._delivery, recorded=own)
-        if type != _FIRST_EVENT:
-            self._finish_and_ack()
+        if type == _FIRST_EVENT:
+            send(delivery=self._delivery, recorded=Details(process=process or 0).field())
+            return
+        send(delivery=self._delivery, recorded=self._fields_at_end(type, details or Details()))
+        self._finish_and_ack()
+
+    def _fields_at_end(self, type: str, details: Details) -> dict[str, Any]:
+        """Return what the topic adds to a last event.  It has the name, because a handler may not have seen `task-received`."""
+        if self._task.name == WORKFLOW_TASK:  # consoles read the workflow's lock from each event with this name
+            details = replace(details, key=self._key_at_arrival)
+        name = self._name
+        if type == _REVOKED:  # workers of all releases record the registered name in this event
+            name = self._task.name
+        return {"name": name, **details.field()}
 
     def timed_out(self, timeout: float) -> None:
         # After a hard time limit, the gevent pool does not call `on_failure`, and Celery 5.5 sends no event.
@@ -210,7 +223,7 @@ class Recording:
             details = details or Details()
             kind = PARKED if details.comes_again and not details.reason else IGNORED
             fields = {"uuid": self._delivery.task_id, "hostname": self._hostname, "exception": saferepr(error)}
-            self._recorder.record(new_event(kind, **fields, **details.field()), self._delivery)
+            self._recorder.record(new_event(kind, **fields, **self._fields_at_end(kind, details)), self._delivery)
         self._finish_and_ack()
 
     def acknowledge(self, ack: AckCallback, *args: Any) -> None:

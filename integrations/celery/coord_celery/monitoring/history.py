@@ -411,6 +411,9 @@ def _update_name(record: TaskRecord, event: Event) -> None:
             record.name = _unregistered_name(event)
         return
 
+    if event.type == IGNORED and record.name:  # a task that replaces itself may end after its successor has arrived
+        return
+
     if not _describes_call(record, event):
         record.last_step = event.name[:_TEXT_MAX]
         return
