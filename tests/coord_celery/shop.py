@@ -226,6 +226,10 @@ def declare_tasks(app):
     def started_now_and_then(self, name, gate=None):
         return work(self, gate)
 
+    @singleton_task(app, shared=False, bind=True, unique_on=("name",), on_duplicate="replace", acks_late=True)
+    def newest(self, name, gate=None):
+        return work(self, gate)
+
     @singleton_task(app, shared=False, bind=True, unique_on=("name",), rerun_if_dirty=True)
     def rerun(self, name, gate=None):
         return work(self, gate)

@@ -69,6 +69,11 @@ def is_redelivered(request: Any) -> bool:
     return bool((request.delivery_info or {}).get("redelivered"))
 
 
+def may_be_redelivered(request: Any) -> bool:
+    """Like `is_redelivered`, but also for a message that has lost the broker's mark, because it was parked or requeued since."""
+    return is_redelivered(request) or HELD_HEADER in (request.headers or {})
+
+
 def was_worker_cut_off(task: Task) -> bool:
     """Return whether the running task's message may be back in its queue, because this worker was silent or cut off."""
     received_at = task.request.get(RECEIVED)

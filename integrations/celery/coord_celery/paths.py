@@ -13,6 +13,7 @@
 /celery/apps/<app>/definitions           DistributedValue, tells the dispatcher of a deploy (`worker/deploys.py`)
 /celery/apps/<app>/report                DistributedValue, the lengths of the queues (`reports/queues.py`)
 /celery/apps/<app>/porter                DistributedLock of the worker that sends waiting tasks; the others stand by in its queue
+/celery/replaced/<digest>                DistributedValue, the newest call of a key (`reservations/newest_call.py`)
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
 /celery/runs/<0 to 15>                   DistributedValue, the last outcomes of tasks (`reports/outcomes.py`)
@@ -123,6 +124,14 @@ def reservation_path(task_name: str, key: str) -> str:
 def project_path(path: str, project: str) -> str:
     """Return the path of a reservation beside that of another project."""
     return f"{path}-{hashlib.sha256(project.encode()).hexdigest()[:12]}"
+
+
+def newest_call_path(reservation: str) -> str:
+    """Return the path of the record that outlasts the reservation at this path.
+
+    It is not below `reservations_prefix`, where monitors read a limited number of values to find the queued tasks.
+    """
+    return f"/celery/replaced/{hashlib.sha256(reservation.encode()).hexdigest()[:32]}"
 
 
 def reservations_prefix(task_name: str | None) -> str:

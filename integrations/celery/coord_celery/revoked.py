@@ -1,10 +1,10 @@
-"""Records in the cluster which tasks are revoked, so that no call is given up for one of them.
+"""Records in the cluster which tasks are revoked, so that no call is given up for one of them, and none runs after a deploy.
 
 Celery keeps the ids in the memory of each worker, and drops a revoked task when its message comes.  That can be hours later.  Until
-then the task looks as if it would run.
+then the task looks as if it would run.  And if the workers are replaced meanwhile, the new ones do not know the id.
 
 The process that revokes a task writes its id before `revoke` returns.  Workers write it too, because the command may come from
-another program.  A record that is wrong costs only one more run.
+another program.
 
 The ids are spread over `_BUCKETS` values, which keep the last `_IDS_MAX` each.  So a namespace stores at most 230 KB.
 """

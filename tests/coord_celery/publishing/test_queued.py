@@ -553,9 +553,8 @@ def test_retry_is_replaced_by_a_newer_call_too(app, declare, ran):
     assert (retry.state, ran) == (states.SUCCESS, [])
     run(sync, new)
     run(sync, old)
-    assert ran == ["new"]
     run(sync, old, redelivered=True)
-    assert ran == ["new", "old"], "perhaps it had started"
+    assert ran == ["new"]
 
 
 def test_task_that_is_delivered_again_after_its_worker_died_runs(app, declare, ran):

@@ -37,6 +37,7 @@ OF_WORKERS = (
     "celery.app.utils:HIDDEN_SETTINGS",
     "celery.worker.control:Panel.data",
     "celery.worker.request:Request._already_cancelled",
+    "celery.worker.request:Request._announce_revoked",
     "celery.worker.request:Request._eventer",
     "celery.worker.request:Request._on_ack",
     "celery.worker.request:Request.acknowledge",

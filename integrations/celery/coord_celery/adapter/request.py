@@ -7,7 +7,8 @@ The class does up to four things for a task (`Duties`):
 - It reports the request's events and acknowledgements to the event recorder.
 - It reports how the task has ended to an observer.
 
-It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis (`redis_faults.py`).
+It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis (`redis_faults.py`).  And it
+reports a task as revoked if the process that should run it has found that out (`Revoked`).
 """
 
 import contextlib
@@ -21,7 +22,7 @@ from weakref import WeakValueDictionary
 
 from billiard.einfo import ExceptionWithTraceback
 from celery import Task
-from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Ignore, Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker import state as worker_state
 
@@ -51,6 +52,10 @@ _unstarted: "WeakValueDictionary[str, CoordRequest]" = WeakValueDictionary()
 #: learns of the start, and then Celery forgets the request.  Its message would never be acknowledged, and be redelivered when the
 #: worker exits.
 _accepted: "dict[str, CoordRequest]" = {}
+
+
+class Revoked(Ignore):  # type: ignore[misc]
+    """Is raised instead of a task's body.  The main process then does what Celery does for a task that it knows to be revoked."""
 
 
 class PoolProcesses(Protocol):
@@ -128,6 +133,7 @@ class CoordRequest:
     reject: Callable[..., None]
     on_reject: Callable[..., Any]
     _on_ack: Callable[..., Any]
+    _announce_revoked: Callable[..., None]
     _already_cancelled: bool
     _eventer: Any
 
@@ -217,6 +223,9 @@ class CoordRequest:
         error = exc_info.exception.exc if isinstance(exc_info.exception, ExceptionWithTraceback) else exc_info.exception
         self._details = attached_to(exc_info)
         try:
+            if isinstance(error, Revoked):
+                self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
+                return None
             if reason := self._reason_to_requeue(error):
                 logger.warning("task %s goes back to the broker: %s", self.id, reason)
                 worker_state.task_ready(self)

@@ -12,6 +12,7 @@ task's id (`reservation.QueuedTask`).  `publishing/` and `running/` take a reser
 Start with `reservation.py`, which has these functions.  The other modules have one special case each:
 
     read_first   a call that is probably a duplicate reads the reservation first, which saves a commit
+    newest_call  a call that has replaced others leaves a record, because the broker may deliver their messages again
     stand_in     a call is sent although a task has its lock, because that task's worker may be dead
     windows      a debounced task has windows instead of a reservation: they record which calls share a run
     replies      with `rpc://`, the callers of duplicates subscribe to the result

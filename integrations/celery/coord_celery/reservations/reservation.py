@@ -68,6 +68,8 @@ class QueuedTask:
     #: `turn`, no call of a key might ever run while the broker has a backlog.
     oldest: int = 0
     turn: int = 0
+    #: The latest `until` of the tasks that this one has replaced.  Their messages can come until then.
+    replaced_until: float = 0
     #: Whether the task will not run.  Its reservation is kept, so that a message that the task has replaced (an older call or a
     #: retry) can run instead.
     is_abandoned: bool = False
@@ -77,9 +79,14 @@ class QueuedTask:
     #: earlier release has written the reservation.
     options: Mapping[str, Any] | None = field(default_factory=dict)
 
+    @property
+    def needed_until(self) -> float:
+        """Until when a message of this task, or of one that it has replaced, can come."""
+        return max(self.until, self.replaced_until)
+
     def ttl(self) -> float:
         """Return for how many seconds to store it from now on; 0 or less if that time is over."""
-        ttl = self.until - time.time()
+        ttl = self.needed_until - time.time()
         if self.is_replaceable:
             ttl += CLOCKS_S
         return ttl
@@ -103,6 +110,7 @@ class QueuedTask:
             "expires": self.expires,
             "oldest": self.oldest,
             "turn": self.turn,
+            "replaced_until": self.replaced_until,
             "abandoned": self.is_abandoned,
         }
         fields |= {name: value for name, value in optional_fields.items() if value}
@@ -139,7 +147,7 @@ class QueuedTask:
 
     def after_send(self, older: "QueuedTask") -> "QueuedTask":
         """Return what to store when the message is sent, and has replaced the older task."""
-        return replace(self, oldest=older.oldest, turn=older.turn)
+        return replace(self, oldest=older.oldest, turn=older.turn, replaced_until=older.needed_until)
 
     def before_send(self, older: "QueuedTask | None") -> "QueuedTask":
         """Return what to store until the message is sent.  It lasts as long as the older task may need it."""
@@ -168,6 +176,8 @@ class QueuedTask:
         """Whether this call replaces a queued task with its key.  Otherwise the call is a duplicate."""
         if self.is_replaceable and not self.is_retry:
             return True
+        if self.is_replaceable and queued.is_replaceable:
+            return False  # the start of this retry would delete the reservation, and so drop the newer call
         # Any call replaces a task that is due much later, unless that task is a retry: an earlier run would likely fail again.
         if queued.is_retry:
             return False
@@ -207,6 +217,7 @@ class QueuedTask:
                 expires=float(fields.get("expires", 0)),
                 oldest=int(fields.get("oldest", 0)),
                 turn=int(fields.get("turn", 0)),
+                replaced_until=float(fields.get("replaced_until", 0)),
                 is_abandoned=bool(fields.get("abandoned")),
                 stands_in_for=SilentHolder.parse(fields.get("stands_in_for")),
                 options=options,

@@ -15,7 +15,8 @@ from typing import cast
 
 from celery.exceptions import Ignore, Retry
 
-from coord_celery.copies import is_redelivered, run_record_path, was_worker_cut_off
+from coord_celery.adapter.request import Revoked
+from coord_celery.copies import is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
@@ -106,6 +107,8 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
 
 
 def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
+    if (outcome := _check_revoked(run)) is not None:
+        return outcome
     if (outcome := debouncing.check(run)) is not None:
         return outcome
     if (outcome := _identify(run)) is not None:
@@ -119,6 +122,15 @@ def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
     if outcome is not RUN:
         return outcome
     return _check_under_lock(run)
+
+
+def _check_revoked(run: Run) -> Outcome | None:
+    """Return the outcome of a redelivered message whose task is revoked.  The workers that got the command may all be gone."""
+    if run.is_call or not may_be_redelivered(run.request):
+        return None
+    if not is_revoked(run.task._coord_link.client(), run.task_id):
+        return None
+    return run.check_copies() or Outcome(Action.DROP, error=Revoked(), reason="it is revoked")
 
 
 def _identify(run: Run) -> Outcome | None:

@@ -40,7 +40,7 @@ class Action(Enum):
     #: End it with a value, which is None if it is skipped.
     RETURN = auto()
     FAIL = auto()
-    #: End it without a result: that belongs to another message with its task id.
+    #: End it without a result: that belongs to another message with its task id, or the main process stores REVOKED.
     DROP = auto()
 
 

@@ -9,14 +9,20 @@ Each call is sent, and the key's reservation names the newest one.  That one run
 
 Messages are ordered by the versions of their reservations.  A message that starts records in the reservation that older ones must
 not run any more.
+
+The start of the newest call deletes the reservation.  So a message that finds none was replaced, unless it has started itself and
+was interrupted.  To tell the two apart, a call that has replaced another one is recorded before its reservation is deleted
+(`reservations/newest_call.py`).  An interrupted call is recorded when it comes back, so that the next call replaces it, too.
 """
 
 import math
 import time
 from dataclasses import replace
 
-from coord_celery.copies import is_redelivered
-from coord_celery.messages import HELD_HEADER, Condition, Reservation, expiry_of, message_id_of
+from coord_celery.copies import may_be_redelivered
+from coord_celery.messages import Condition, Reservation, expiry_of, message_id_of
+from coord_celery.reservations import newest_call
+from coord_celery.reservations.newest_call import NewestCall
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.running.decide import Action, Outcome, skip
@@ -32,38 +38,57 @@ def check(run: Run) -> Outcome | None:
 
     stored = run.task._coord_link.client().value(own.path).get()
     if stored is None:
-        return _check_without_reservation(run, condition)
+        return _check_without_reservation(run, own, condition)
     newest = QueuedTask.decode(stored.value)
-    if newest is None or stored.version == own.version:
-        return None
-    if run.task_id in newest.instead_of:  # the newer call is not sent yet
+    if newest is None:
         return None
 
     current = Reservation(own.path, stored.version)
-    if newest.is_of(run.task_id, message_id_of(run.request)):  # the reservation has a new version, but is still this message's
+    if current != own and run.task_id in newest.instead_of:  # the newer call is not sent yet
+        return None
+    if current == own or newest.is_of(run.task_id, message_id_of(run.request)):  # each rewrite gives it a new version
+        _record_if_replacing(run, own, newest)
         run.reservation = current
         return None
     if _may_run_although_replaced(run, own, newest):
         run.is_replaced = own.version > 0
         return None
+    if _may_have_started(run) and _may_never_run(run, newest):
+        return _check_without_reservation(run, own, condition)
 
     _let_newest_run(run, current, newest)
     return _drop_message(run, newest.task_id)
 
 
-def _check_without_reservation(run: Run, condition: Condition) -> Outcome | None:
-    """Return the outcome of a message whose reservation is missing; None if it can request the lock.
+def _check_without_reservation(run: Run, own: Reservation, condition: Condition) -> Outcome | None:
+    """Return the outcome of a message whose reservation is missing; None if it can request the lock."""
+    # A retry with the version 0 has had no reservation, so another call has deleted it.
+    may_have_deleted_it = own.version > 0 and _may_have_started(run)
+    if not may_have_deleted_it:
+        may_have_expired = time.time() >= condition.until
+        return None if may_have_expired else _drop_message(run)
 
-    Another task may have started in its place.  But this very message may have started, too, and its worker was killed.  So if the
-    broker or a worker has sent it before, it runs: better twice than not at all.
-    """
-    if is_redelivered(run.request) or run.other_requeues:
-        return None
-    if run.function_errors and HELD_HEADER in run.headers:  # the broker may have redelivered it before that requeue
-        return None
-    if time.time() >= condition.until:  # the reservation may have expired
-        return None
-    return _drop_message(run)
+    client = run.task._coord_link.client()
+    newest = newest_call.read(client, own.path)
+    if newest.version > own.version:
+        return _drop_message(run, newest.task_id)
+    if (dropped := run.check_copies()) is not None:
+        return dropped
+    newest_call.record(client, own.path, NewestCall(run.task_id, own.version, condition.until, is_interrupted=True))
+    return None
+
+
+def _may_have_started(run: Run) -> bool:
+    """Whether a worker may have requested the lock for this message before."""
+    return may_be_redelivered(run.request) or run.other_requeues > 0
+
+
+def _record_if_replacing(run: Run, own: Reservation, queued: QueuedTask) -> None:
+    """Record the run's call if it has replaced a queued call, or an interrupted one.  `queued`: the key's reservation."""
+    client = run.task._coord_link.client()
+    has_replaced_queued = 0 < queued.oldest < own.version
+    if has_replaced_queued or newest_call.read(client, own.path).is_interrupted:
+        newest_call.record(client, own.path, NewestCall(run.task_id, own.version, queued.needed_until))
 
 
 def _let_newest_run(run: Run, reservation: Reservation, newest: QueuedTask) -> None:
@@ -89,6 +114,7 @@ def check_at_start(run: Run) -> Outcome | None:
             return _drop_if_replaced(run)
 
         if newest.is_of(run.task_id, message_id_of(run.request)):
+            _record_if_replacing(run, own, newest)
             # No grant has deleted the reservation.  Do it here: a call that takes it over now would give it back if it fails.
             if not run.task._coord_link.client().value(own.path).delete(expected=stored.version):
                 continue
@@ -97,6 +123,7 @@ def check_at_start(run: Run) -> Outcome | None:
         if _is_overtaken(own, newest):
             return _drop_if_replaced(run)
 
+        _record_if_replacing(run, own, newest)
         if run.task_id in newest.instead_of:
             newest = newest.instead_of_any()
         newest = replace(newest, oldest=own.version + 1, turn=0)
@@ -120,9 +147,12 @@ def _may_run_although_replaced(run: Run, own: Reservation, newest: QueuedTask) -
     has_turn = 0 < newest.turn <= own.version
     if has_turn:
         return True
+    return _may_expire_first(run, newest) or _may_never_run(run, newest)
+
+
+def _may_never_run(run: Run, newest: QueuedTask) -> bool:
+    """Whether the newest call is revoked or abandoned, or no call is known to be sent."""
     if newest.is_abandoned or ANY_TASK in newest.instead_of:
-        return True
-    if _may_expire_first(run, newest):
         return True
     last_sent_id = newest.instead_of[-1] if newest.instead_of else newest.task_id
     return is_revoked(run.task._coord_link.client(), last_sent_id)

@@ -16,6 +16,7 @@ from celery import Celery, Task, states
 from celery.app.task import Context
 from celery.exceptions import NotRegistered, Reject, SoftTimeLimitExceeded, TaskRevokedError
 
+from coord_celery.adapter.request import Revoked
 from coord_celery.adapter.task import wrap_on_replace
 from coord_celery.adapter.tracer import Tracer, attach, error_of, has_succeeded, substitute_tracer
 from coord_celery.definition.options import SingletonOptions
@@ -194,7 +195,8 @@ def on_ended(task: Task, task_id: str, state: str | None, retval: Any) -> None:
     run = runner.current(task) if isinstance(task, GuardedTask) else None
     is_sent_back = run is not None and run.outcome.comes_again
     is_rejected = state == states.REJECTED and getattr(retval, "requeue", False) and task.acks_late
-    holding.comes_again |= bool(is_sent_back or is_rejected)
+    is_ended_by_main_process = isinstance(retval, Revoked)
+    holding.comes_again |= bool(is_sent_back or is_rejected or is_ended_by_main_process)
 
 
 # --- In the main process ----------------------------------------------------------------------------------------------------------

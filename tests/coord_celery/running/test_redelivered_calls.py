@@ -1,0 +1,249 @@
+"""A call that was replaced or revoked does not run when the broker delivers it again, for example after a deploy.
+
+The tasks run in the test's process.  `worker/test_replaced_worker.py` has real workers.
+"""
+
+import random
+
+import pytest
+from coord_celery import Limit
+from coord_celery.commands.queue import keys_of
+
+from coord_core import DistributedValue, errors
+from coord_core.client.jobs import Jobs
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
+
+DAY_S = 86400
+
+
+def message_of(task, text, **options):
+    task.apply_async((7, text), **options)
+    return take(task)
+
+
+def interrupt(task, message, monkeypatch):
+    """Start the message's run, and end it as a cold shutdown does."""
+    with monkeypatch.context() as patch:
+        patch.setattr("coord_celery.running.interruptions.call_body", fail_with(SystemExit))
+        with pytest.raises(SystemExit):
+            run(task, message)
+
+
+def fail_with(error):
+    def fail(*_, **__):
+        raise error
+
+    return fail
+
+
+def records(app):
+    return app.coord_link.client().list_locks("/celery/replaced/", kinds=("value",)).rows
+
+
+@pytest.fixture
+def record_ttls(monkeypatch):
+    """The TTLs with which records of replaced calls were written, in days."""
+    ttls, write = [], DistributedValue.compare_and_set
+
+    def listen(value, *args, **options):
+        if "/celery/replaced/" in value.path:
+            ttls.append(round(options["ttl"] / DAY_S))
+        return write(value, *args, **options)
+
+    monkeypatch.setattr(DistributedValue, "compare_and_set", listen)
+    return ttls
+
+
+# --- replaced calls --------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"acks_late": True}, {"scope": "queued"}, {"until": "start"}, {"limits": [Limit("crm", limit=5)]}], ids=str
+)
+def test_replaced_calls_do_not_run_when_they_are_redelivered(app, declare, ran, options):
+    sync = declare(on_duplicate="replace", **options)
+    older = [message_of(sync, "old", countdown=600), message_of(sync, "retry", retries=1), message_of(sync, "prefetched")]
+    run(sync, message_of(sync, "new"))
+    run(sync, message_of(sync, "replaces nothing"))
+    assert (keys_of(app), sync.coord_status(7)) == ([], None)
+
+    results = [sync.AsyncResult(run(sync, message, redelivered=True)) for message in older]
+    assert ran == ["new", "replaces nothing"]
+    assert [(result.state, result.result) for result in results] == [("SUCCESS", None)] * 3
+
+
+def test_replaced_call_does_not_run_after_a_requeue(declare, ran, monkeypatch):
+    sync = declare(on_duplicate="replace")
+    old = message_of(sync, "old")
+    with monkeypatch.context() as outage:
+        outage.setattr(Jobs, "acquire", fail_with(errors.Unavailable("no leader")))
+        run(sync, old)
+    requeued = take(sync)
+    run(sync, message_of(sync, "new"))
+    run(sync, requeued)
+    assert ran == ["new"]
+
+
+def test_retry_does_not_replace_a_newer_call_that_is_due_later(declare, ran):
+    sync = declare(on_duplicate="replace")
+    new = message_of(sync, "new", countdown=600)
+    run(sync, message_of(sync, "retry", retries=1))
+    run(sync, new)
+    assert ran[-1] == "new"
+
+
+@pytest.mark.parametrize("has_replaced", [False, True])
+@pytest.mark.parametrize("has_to_wait", [False, True])
+def test_interrupted_call_runs_again_if_it_is_the_newest(app, declare, ran, monkeypatch, has_replaced, has_to_wait):
+    sync = declare(on_duplicate="replace", acks_late=True)
+    if has_replaced:
+        message_of(sync, "old")
+    new = message_of(sync, "new")
+    interrupt(sync, new, monkeypatch)
+    if has_to_wait:
+        with lock_of(sync, 7, label=new.headers["id"]):  # the session of the dead worker has not expired yet
+            run(sync, new, redelivered=True)
+        dispatch(app)
+        run_next(sync)
+    else:
+        run(sync, new, redelivered=True)
+    assert ran == ["new"]
+
+
+def test_interrupted_call_that_waits_does_not_run_after_a_newer_one(app, declare, ran, monkeypatch):
+    sync = declare(on_duplicate="replace", acks_late=True)
+    old = message_of(sync, "old")
+    interrupt(sync, old, monkeypatch)
+    with lock_of(sync, 7, label=old.headers["id"]):
+        run(sync, old, redelivered=True)
+    run(sync, message_of(sync, "new"))
+    dispatch(app)
+    run_next(sync)
+    assert ran == ["new"]
+
+
+@pytest.mark.parametrize("fate", ["is revoked", "cannot be sent"])
+def test_interrupted_call_runs_again_if_the_newer_one_will_not_run(app, declare, ran, monkeypatch, fate):
+    sync = declare(on_duplicate="replace", acks_late=True)
+    old = message_of(sync, "old")
+    interrupt(sync, old, monkeypatch)
+    if fate == "is revoked":
+        sync.delay(7, "new").revoke()
+    else:
+        monkeypatch.setattr(type(app), "send_task", fail_with(ConnectionError()))
+        with pytest.raises(ConnectionError):
+            sync.delay(7, "new")
+    run(sync, old, redelivered=True)
+    assert ran == ["old"]
+
+
+@pytest.mark.parametrize("is_revoked_first", [False, True])
+def test_replaced_call_stays_replaced_if_a_third_one_is_revoked(declare, ran, is_revoked_first):
+    sync = declare(on_duplicate="replace")
+    old, new = message_of(sync, "old"), message_of(sync, "new")
+    if is_revoked_first:
+        sync.delay(7, "third").revoke()
+    run(sync, new)
+    sync.delay(7, "third").revoke()
+    run(sync, old, redelivered=True)
+    assert ran == ["new"]
+
+
+def test_replaced_call_runs_if_the_newer_one_is_revoked_while_it_waits(app, declare, ran):
+    sync = declare(on_duplicate="replace")
+    old = message_of(sync, "old")
+    with lock_of(sync, 7):
+        app.control.revoke(run(sync, message_of(sync, "new")))
+    run(sync, old, redelivered=True)
+    assert ran == ["old"]
+
+
+def test_call_that_has_replaced_nothing_leaves_no_record(app, declare):
+    sync = declare(on_duplicate="replace")
+    for text in "ab":
+        run(sync, message_of(sync, text))
+    assert not records(app)
+
+
+def test_record_lasts_as_long_as_the_reservation_of_any_replaced_call_would(declare, record_ttls):
+    sync = declare(on_duplicate="replace")
+    for countdowns in ([0], [6 * DAY_S, 0], [0]):
+        for countdown in countdowns:
+            message_of(sync, "old", countdown=countdown)
+        run(sync, message_of(sync, "new"))
+    assert record_ttls == [1, 7, 7]
+
+
+def test_newest_call_runs_with_a_warning_if_the_cluster_has_no_room_for_the_record(declare, ran, monkeypatch, caplog):
+    sync = declare(on_duplicate="replace")
+    message_of(sync, "old")
+    new = message_of(sync, "new")
+    monkeypatch.setattr(DistributedValue, "compare_and_set", fail_with(errors.LimitExceeded("too many values")))
+    run(sync, new)
+    assert ran == ["new"]
+    assert "too many values" in caplog.text
+
+
+@pytest.mark.quick(2, more=20)
+@pytest.mark.parametrize("seed", range(60))
+def test_calls_run_in_order_and_the_last_one_runs_whichever_are_redelivered(declare, ran, seed):
+    draw = random.Random(seed)
+    sync = declare(on_duplicate="replace", scope=draw.choice(["both", "queued"]), acks_late=draw.random() < 0.5)
+    messages = []
+    for number in range(12):
+        messages.append(message_of(sync, number, countdown=draw.choice([None, 600])))
+        if ran and draw.random() < 0.2:
+            messages.append(message_of(sync, ran[-1], retries=1))
+        while messages and (number == 11 or draw.random() < 0.45):
+            run(sync, messages.pop(draw.randrange(len(messages))), redelivered=draw.random() < 0.6)
+    assert (ran, ran[-1]) == (sorted(ran), 11)
+
+
+# --- revoked calls ---------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"on_duplicate": "replace"}, {"scope": "queued"}, {"scope": "running"}, {"debounce": 30}], ids=str
+)
+@pytest.mark.parametrize("terminate", [False, True])
+def test_revoked_call_does_not_run_when_it_is_redelivered(app, declare, ran, options, terminate):
+    sync = declare(**options)
+    cancelled = message_of(sync, "cancelled")
+    app.control.revoke(cancelled.headers["id"], terminate=terminate)
+    wanted = message_of(sync, "wanted")
+    run(sync, cancelled, redelivered=True)
+    run(sync, wanted, redelivered=True)
+    assert ran == ["wanted"]
+
+
+def test_revoked_call_stays_revoked_if_the_cluster_is_down_when_it_is_redelivered(app, declare, ran, monkeypatch):
+    sync = declare()
+    cancelled = message_of(sync, "cancelled")
+    app.control.revoke(cancelled.headers["id"])
+    with monkeypatch.context() as outage:
+        outage.setattr(DistributedValue, "get", fail_with(errors.Unavailable("no leader")))
+        run(sync, cancelled, redelivered=True)
+        run_next(sync)
+    run_next(sync)
+    assert (ran, keys_of(app)) == ([], [])
+
+
+def test_revoked_call_gives_up_its_turn_when_it_is_redelivered(app, declare, ran):
+    sync = declare(scope="running")
+    with lock_of(sync, 7):
+        cancelled_id, _ = (run(sync, message_of(sync, text)) for text in ("cancelled", "wanted"))
+    app.control.revoke(cancelled_id)
+    dispatch(app)
+    run(sync, take(sync), redelivered=True)
+    dispatch(app)
+    run_next(sync)
+    assert (ran, parked(app)) == (["wanted"], 0)
+
+
+def test_revoked_call_and_the_next_one_both_run_if_no_worker_knows_of_the_revocation(app, declare, ran):
+    """A first delivery does not ask the cluster."""
+    sync = declare()
+    sync.delay(7, "cancelled").revoke()
+    sync.delay(7, "wanted")
+    run_next(sync), run_next(sync)
+    assert ran == ["cancelled", "wanted"]
