@@ -4,7 +4,7 @@
     generator.py    generates the scenario of a seed
     tasks.py        the Celery app, with one task for each scenario; its hooks and Celery's signals write the log
     calls.py        makes a call, in the player or in a task's body
-    stage.py        the workers, and the events that hit all of their tasks: backlogs, kills and outages
+    stage.py        the workers, and the events that hit all of their tasks: backlogs, deploys, kills and outages
     player.py       plays many scenarios at once, and checks them
     history.py      the log, and what the checkers read from it
     served.py       P1: every accepted call is served, or reports that it was not
@@ -12,7 +12,8 @@
     plain.py        P3: without a conflict, a coord task is a plain task
     limits.py       F1: no shared limit or rate is exceeded, and no task starts during a pause
     waiting.py      F4: a task waits in the cluster, as WAITING
-    order.py        calls of one key run in order
+    order.py        calls of one key run in order, and a replaced call does not run after the newer one
+    revoked.py      a revoked call does not run on the next worker
     duplicates.py   a call during a run is not sent, if the options say so
 
 The steps only steer towards interesting interleavings.  The checkers never assume that a step had its intended effect: they use

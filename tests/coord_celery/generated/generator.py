@@ -7,6 +7,7 @@ from typing import Any
 
 from tests.coord_celery.generated.scenario import (
     COUNTDOWN_S,
+    DEPLOY_COUNTDOWN_S,
     EXPIRES_S,
     HOOKS,
     LONG_PAUSE_S,
@@ -29,6 +30,8 @@ SETUPS = (
     Setup("rpc", backend="rpc"),
     Setup("rabbitmq", broker="rabbitmq", workers=2),
     Setup("rabbitmq-killed-worker", broker="rabbitmq", disaster="kill"),
+    Setup("deploy", has_deploy=True),
+    Setup("rabbitmq-deploy", broker="rabbitmq", has_deploy=True),
 )
 
 KEY_TYPES = ("str", "str", "int", "tuple", "dict", "datetime", "uuid", "decimal")
@@ -46,7 +49,7 @@ def setup_of(seed: int) -> Setup:
 
 def generate(seed: int) -> Scenario:
     setup = setup_of(seed)
-    is_compared = seed % 4 == 3 and not (setup.disaster or setup.has_copies)
+    is_compared = seed % 4 == 3 and not (setup.disaster or setup.has_copies or setup.has_deploy)
     kind = _ConflictFreeScenarioBuilder if is_compared else _LimitsScenarioBuilder if seed % 4 == 2 else _ConflictScenarioBuilder
     builder = kind(random.Random(seed), setup)
     builder.write()
@@ -124,6 +127,8 @@ class _ScenarioBuilder:
         options: dict[str, Any] = {"scope": scope, "on_conflict": self.pick(wait=5, skip=2, join=1, fail=1)}
         if scope != "running":
             options["on_duplicate"] = self.rng.choice(("return", "return", "return", "raise", "ignore", "replace"))
+            if self.setup.has_deploy and self.chance(0.5):
+                options["on_duplicate"] = "replace"
         if options.get("on_duplicate") == "replace":
             options["on_conflict"] = "wait"
         if (scope, options["on_conflict"]) == ("both", "wait") and self.chance(0.45):
@@ -169,7 +174,9 @@ class _ConflictScenarioBuilder(_ScenarioBuilder):
         #: The calls whose runs are blocked until the scenario lets them continue.
         self.held: list[int] = []
         self.has_backlog = False
-        if self.task.on_duplicate == "replace" and not self.setup.disaster and self.chance(0.45):
+        if self.setup.has_deploy:
+            self.deploy()
+        elif self.task.on_duplicate == "replace" and not self.setup.disaster and self.chance(0.45):
             self.steady_calls()
         if self.chance(0.75) or self.setup.disaster:
             for _ in range(self.task.options.get("limit", 1)):
@@ -322,6 +329,20 @@ class _ConflictScenarioBuilder(_ScenarioBuilder):
         else:
             self.step("redeliver")
         self.seen(number)
+
+    def deploy(self) -> None:
+        """The worker is replaced while it keeps messages whose calls are revoked or have newer ones."""
+        for _ in range(self.rng.randint(1, 3)):
+            number = self.call(key=0, countdown=DEPLOY_COUNTDOWN_S)
+            if self.chance(0.4):
+                self.step("revoke", number)
+        getattr(self, self.pick(single=3, hold=2, burst=1))()
+        self.step("stop_workers")
+        if self.chance(0.3):
+            self.call(key=0)
+        self.release()  # a warm shutdown waits for the runs
+        self.step("replace_workers")
+        self.step("wait_seen", number)
 
     def disaster(self) -> None:
         self.step("start_disaster")

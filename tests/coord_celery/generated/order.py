@@ -1,6 +1,7 @@
 """Checks the order of runs.  A violation in a prefix of the log is also a violation in the whole log.
 
-Nothing is promised for tasks with an ETA, for retries and copies, or after kills and outages.
+Nothing is promised for tasks with an ETA, for retries and copies, or after kills and outages.  But a replaced call must not run
+after the newer one even if it has an ETA, or its worker is replaced.
 """
 
 import itertools

@@ -23,6 +23,7 @@ from tests.coord_celery.generated.limits import check_limits
 from tests.coord_celery.generated.locked import check_locked
 from tests.coord_celery.generated.order import check_order
 from tests.coord_celery.generated.plain import check_plain
+from tests.coord_celery.generated.revoked import check_revoked
 from tests.coord_celery.generated.scenario import VISIBILITY_TIMEOUT_S, Call, Scenario
 from tests.coord_celery.generated.served import check_served
 from tests.coord_celery.generated.stage import POOL_SIZE, Servers, Stage, close_gate
@@ -42,7 +43,7 @@ TIMEOUT_S = 60.0
 SETTLE_POLL_S = 0.3
 
 #: The checkers that look at a scenario once, when it has ended.
-_FINAL_CHECKERS = (check_locked, check_order, check_duplicates, check_limits, check_waiting)
+_FINAL_CHECKERS = (check_locked, check_order, check_revoked, check_duplicates, check_limits, check_waiting)
 
 
 @dataclass
@@ -76,12 +77,13 @@ def play(seeds: list[int], servers: Servers, directory: Path, timeout_s: float =
 
 
 def _play_all(stage: Stage, players: list["Player"]) -> None:
-    """Play in batches that synchronize at the start and end of a disaster, because it hits all running scenarios."""
-    size = CONCURRENT_SCENARIOS if stage.setup.disaster else len(players)
+    """Play in batches that synchronize at the start and end of a disaster or deploy, because it hits all running scenarios."""
+    size = CONCURRENT_SCENARIOS if stage.setup.disaster or stage.setup.has_deploy else len(players)
+    actions = (stage.stop_workers, stage.replace_workers) if stage.setup.has_deploy else (stage.start_disaster, stage.end_disaster)
     with ThreadPoolExecutor(CONCURRENT_SCENARIOS) as executor:
         for start in range(0, len(players), size):
             wave = players[start : start + size]
-            barriers = [threading.Barrier(len(wave), action, 200) for action in (stage.start_disaster, stage.end_disaster)]
+            barriers = [threading.Barrier(len(wave), action, 200) for action in actions]
             for future in [executor.submit(player.play, *barriers) for player in wave]:
                 future.result()
 
@@ -353,6 +355,12 @@ class Player:
         for line in kept:
             self._log.write("copy", line.call, task_id=line.task_id)
         self._stage.redeliver([line.detail for line in kept])
+
+    def stop_workers(self) -> None:
+        self._barriers[0].wait()
+
+    def replace_workers(self) -> None:
+        self._barriers[1].wait()
 
     def start_disaster(self) -> None:
         self._barriers[0].wait()

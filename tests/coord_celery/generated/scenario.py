@@ -8,6 +8,8 @@ HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
 
 #: Short durations in seconds, because a scenario really waits for them.
 EXPIRES_S, COUNTDOWN_S, VISIBILITY_TIMEOUT_S = 0.6, 0.3, 1
+#: The countdown of a call that is meant to be due only after a deploy.
+DEPLOY_COUNTDOWN_S = 5
 #: A pause that ends by itself, and one that the scenario ends.
 SHORT_PAUSE_S, LONG_PAUSE_S = 0.8, 3600
 
@@ -34,6 +36,8 @@ class Setup(CompactRepr):
     #: "kill" (of the worker) or "outage" (of the cluster).  Timeouts are short then, so a slow machine can cause further, unplanned
     #: disasters.
     disaster: str | None = None
+    #: Whether the workers get a warm shutdown, and new ones replace them.  Unlike a disaster, that excuses no violation.
+    has_deploy: bool = False
 
 
 @dataclass(frozen=True, repr=False)

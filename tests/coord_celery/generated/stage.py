@@ -133,6 +133,19 @@ class Stage:
         self._log_to_all_scenarios("restart")
         self._start_workers()
 
+    def stop_workers(self) -> None:
+        """Start a warm shutdown."""
+        self.wait_for_commands()
+        for worker in self._workers:
+            worker.terminate()
+
+    def replace_workers(self) -> None:
+        for worker in self._workers:
+            worker.wait(120)
+        self._workers.clear()
+        self._log_to_all_scenarios("restart")
+        self._start_workers()
+
     def redeliver(self, tags: list[str]) -> None:
         """Do what Redis' transport does after the visibility timeout.  It ignores messages that are acknowledged."""
         with self._channel() as channel:

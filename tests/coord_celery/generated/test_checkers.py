@@ -12,6 +12,7 @@ from tests.coord_celery.generated.locked import check_locked
 from tests.coord_celery.generated.order import check_order
 from tests.coord_celery.generated.plain import check_plain
 from tests.coord_celery.generated.player import Player
+from tests.coord_celery.generated.revoked import check_revoked
 from tests.coord_celery.generated.scenario import Call, LimitSpec, Scenario, Setup, TaskSpec, value_of
 from tests.coord_celery.generated.served import CONFLICT, SKIPPED, check_served
 from tests.coord_celery.generated.waiting import DELIVERIES_MAX, check_waiting
@@ -376,3 +377,16 @@ def test_generated_scenarios_are_repeatable_and_cover_every_action():
     assert scenarios == [generate(seed) for seed in seeds]
     steps = {name for name in vars(Player) if not name.startswith("_")} - {"play", "close", "lines", "history"}
     assert {step.action for scenario in scenarios for step in scenario.steps} == steps
+
+
+def test_checker_reports_a_revoked_call_that_runs_on_the_next_worker():
+    restart = [line("restart", None)]
+    assert "has run on the next worker" in violations(check_revoked, sent(0) + revoke(0) + restart + run(0))
+    assert not violations(check_revoked, sent(0) + revoke(0) + restart + no_run(0))
+    assert not violations(check_revoked, sent(0) + restart + revoke(0) + run(0)), "the command may have come too late"
+
+
+def test_checker_reports_a_replaced_call_that_runs_on_the_next_worker():
+    before = sent(0) + sent(1) + run(1) + [line("restart", None)]
+    assert "after the newer call 1" in violations(check_order, before + run(0), on_duplicate="replace")
+    assert not violations(check_order, before + no_run(0), on_duplicate="replace")
