@@ -378,3 +378,14 @@ def test_call_that_races_with_the_start_of_the_debounced_run_is_not_lost(declare
         assert ran[-1] == "b", str(play)
         assert len(ran) <= 1 + callers, str(play)
     assert account > 20
+
+
+def test_newest_arguments_run_at_once_and_last_if_a_debounced_call_precedes_the_immediate_one(sync, ran):
+    """The manual recommends this for a button "save now"."""
+    sync.delay(7, "draft")
+    sync.delay(7, "final")
+    sync.apply_async((7, "final"), countdown=0)
+    *window, immediate = queued(sync)
+    for message in (immediate, *window):
+        run(sync, message)
+    assert ran == ["final", "final"]
