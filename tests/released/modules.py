@@ -18,7 +18,8 @@ INTERNAL = {
     "coord_celery": """
         adapter adapter.* app beat.* bootsteps callbacks cleanup commands.* connections console console.* copies definition
         definition.* events.bootsteps events.buffer events.calling events.calls events.consumers events.details
-        events.dispatcher events.handlers events.logs events.observer events.recorder events.records events.settings link messages
+        events.dispatcher events.event_types events.handlers events.logs events.observer events.recorder events.records
+        events.settings link messages
         monitoring monitoring.* paths pool pool.* project publishing.* redelivery redelivery.* redis_restart reports reports.*
         reservations reservations.* revoked running.* safe_redis setting_names settings signing stamps tasks.* throttled_log
         waiting.* worker.* workflows workflows.*

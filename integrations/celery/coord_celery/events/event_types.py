@@ -18,12 +18,12 @@ ANY = "*"
 
 #: The types of Celery and of the plugin, each with the signals, states and verbs that are mistaken for it.
 _KNOWN_TYPES = {
-    "task-sent": ("before-task-publish", "after-task-publish"),
+    "task-sent": ("before-task-publish", "after-task-publish", "task-send"),
     "task-received": (),
-    "task-started": ("task-prerun", "task-start"),
+    "task-started": ("task-prerun", "task-start", "task-starting"),
     "task-succeeded": ("task-success", "task-successful", "task-succeed", "task-postrun"),
     "task-failed": ("task-failure", "task-fail", "task-error", "task-internal-error", "task-unknown", "task-postrun"),
-    "task-retried": ("task-retry",),
+    "task-retried": ("task-retry", "task-retrying"),
     "task-rejected": ("task-reject",),
     "task-revoked": (),
     "task-cancelled": ("task-cancel",),
