@@ -208,7 +208,10 @@ def _describe_calls(batches: Sequence[Sent], call_counts: Mapping[Sent, int]) ->
     names = first_names(sorted({batch.name for batch in batches}))
     last = max(batches, key=attrgetter("at"))
     count = sum(call_counts[batch] for batch in batches)
-    return names, f"At least {count:,} of them, the last {ago(last.at)} ago from {last.origin}"
+    source = f"At least {count:,} of them, the last {ago(last.at)} ago"
+    if last.caller or last.host:
+        source += f" from {last.origin}"
+    return names, source
 
 
 def _possible_receivers(project: Project, namespace: Namespace) -> list[App]:
