@@ -4,14 +4,19 @@ The tasks run in the test's process.  `worker/test_replaced_worker.py` has real 
 """
 
 import random
+import time
+from unittest import mock
 
 import pytest
-from coord_celery import Limit
+from coord_celery import Limit, singleton_task
 from coord_celery.commands.queue import keys_of
+from coord_celery.messages import own_headers
+from coord_celery.waiting.parking import end_waits
 
 from coord_core import DistributedValue, errors
 from coord_core.client.jobs import Jobs
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
+from tests.support.waiting import until
 
 DAY_S = 86400
 
@@ -62,14 +67,16 @@ def record_ttls(monkeypatch):
 )
 def test_replaced_calls_do_not_run_when_they_are_redelivered(app, declare, ran, options):
     sync = declare(on_duplicate="replace", **options)
-    older = [message_of(sync, "old", countdown=600), message_of(sync, "retry", retries=1), message_of(sync, "prefetched")]
+    older = [message_of(sync, "retry", retries=1), message_of(sync, "old", countdown=600)]
+    older.append(message_of(sync, "late retry", retries=2, headers=own_headers(older[0].headers)))
+    older.append(message_of(sync, "prefetched"))
     run(sync, message_of(sync, "new"))
     run(sync, message_of(sync, "replaces nothing"))
     assert (keys_of(app), sync.coord_status(7)) == ([], None)
 
     results = [sync.AsyncResult(run(sync, message, redelivered=True)) for message in older]
     assert ran == ["new", "replaces nothing"]
-    assert [(result.state, result.result) for result in results] == [("SUCCESS", None)] * 3
+    assert [(result.state, result.result) for result in results] == [("SUCCESS", None)] * 4
 
 
 def test_replaced_call_does_not_run_after_a_requeue(declare, ran, monkeypatch):
@@ -84,12 +91,45 @@ def test_replaced_call_does_not_run_after_a_requeue(declare, ran, monkeypatch):
     assert ran == ["new"]
 
 
-def test_retry_does_not_replace_a_newer_call_that_is_due_later(declare, ran):
+@pytest.mark.parametrize("delivery", [{"redelivered": True}, {"held": 1800}], ids=str)
+def test_replaced_call_that_has_waited_does_not_run_after_an_earlier_release_has_started_the_newer_one(app, declare, ran, delivery):
     sync = declare(on_duplicate="replace")
-    new = message_of(sync, "new", countdown=600)
-    run(sync, message_of(sync, "retry", retries=1))
-    run(sync, new)
-    assert ran[-1] == "new"
+    with lock_of(sync, 7):
+        run(sync, message_of(sync, "old"), **delivery)
+    with mock.patch("coord_celery.reservations.newest_call.record"):
+        run(sync, message_of(sync, "new"))
+    dispatch(app)
+    run_next(sync)
+    assert ran == ["new"]
+
+
+@pytest.fixture
+def flaky(app, ran):
+    """A replaceable task that retries once, unless its text is "later".  With the text "schedules", it makes that call first."""
+
+    @singleton_task(app, name="flaky", shared=False, bind=True, unique_on=("account",), on_duplicate="replace")
+    def flaky(self, account, text):
+        if text == "later" or self.request.retries:
+            return ran.append(text)
+        if text == "schedules":
+            self.apply_async((account, "later"), countdown=600)
+        raise self.retry(countdown=0)
+
+    return flaky
+
+
+def test_retry_is_replaced_by_a_newer_call_that_is_due_later(flaky, ran):
+    run(flaky, message_of(flaky, "schedules"))
+    later, retry = take(flaky), take(flaky)
+    run(flaky, retry), run(flaky, later)
+    assert ran == ["later"]
+
+
+def test_retry_of_a_step_and_a_call_that_is_due_later_both_run(app, flaky, ran):
+    later = message_of(flaky, "later", countdown=600)
+    (flaky.si(7, "step") | app.signature("next")).delay()
+    run_next(flaky), run_next(flaky), run(flaky, later)
+    assert ran == ["step", "later"]
 
 
 @pytest.mark.parametrize("has_replaced", [False, True])
@@ -122,13 +162,34 @@ def test_interrupted_call_that_waits_does_not_run_after_a_newer_one(app, declare
     assert ran == ["new"]
 
 
-@pytest.mark.parametrize("fate", ["is revoked", "cannot be sent"])
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_interrupted_call_gets_a_result_if_it_is_replaced_while_its_dead_worker_has_the_lock(
+    app, declare, ran, monkeypatch, is_overtaken
+):
+    sync = declare(on_duplicate="replace", acks_late=True)
+    old = message_of(sync, "old")
+    interrupt(sync, old, monkeypatch)
+    new = message_of(sync, "new")
+    with lock_of(sync, 7, label=old.headers["id"]):
+        result = sync.AsyncResult(run(sync, old, redelivered=True))
+    assert parked(app) == 1
+    dispatch(app)
+    for message in (new, take(sync)) if is_overtaken else (take(sync), new):
+        run(sync, message)
+    assert (ran, result.state, parked(app)) == (["new"], "SUCCESS", 0)
+
+
+@pytest.mark.parametrize("fate", ["is revoked", "expires", "cannot be sent"])
 def test_interrupted_call_runs_again_if_the_newer_one_will_not_run(app, declare, ran, monkeypatch, fate):
     sync = declare(on_duplicate="replace", acks_late=True)
     old = message_of(sync, "old")
     interrupt(sync, old, monkeypatch)
     if fate == "is revoked":
         sync.delay(7, "new").revoke()
+    elif fate == "expires":
+        message_of(sync, "new", expires=0.01)
+        expired = time.time() + 0.01
+        until(lambda: time.time() > expired, "it has expired")
     else:
         monkeypatch.setattr(type(app), "send_task", fail_with(ConnectionError()))
         with pytest.raises(ConnectionError):
@@ -189,11 +250,12 @@ def test_newest_call_runs_with_a_warning_if_the_cluster_has_no_room_for_the_reco
 def test_calls_run_in_order_and_the_last_one_runs_whichever_are_redelivered(declare, ran, seed):
     draw = random.Random(seed)
     sync = declare(on_duplicate="replace", scope=draw.choice(["both", "queued"]), acks_late=draw.random() < 0.5)
-    messages = []
+    messages, headers = [], []
     for number in range(12):
         messages.append(message_of(sync, number, countdown=draw.choice([None, 600])))
+        headers.append(own_headers(messages[-1].headers))
         if ran and draw.random() < 0.2:
-            messages.append(message_of(sync, ran[-1], retries=1))
+            messages.append(message_of(sync, ran[-1], retries=1, headers=headers[ran[-1]]))
         while messages and (number == 11 or draw.random() < 0.45):
             run(sync, messages.pop(draw.randrange(len(messages))), redelivered=draw.random() < 0.6)
     assert (ran, ran[-1]) == (sorted(ran), 11)
@@ -238,6 +300,17 @@ def test_revoked_call_gives_up_its_turn_when_it_is_redelivered(app, declare, ran
     dispatch(app)
     run_next(sync)
     assert (ran, parked(app)) == (["wanted"], 0)
+
+
+def test_call_that_is_revoked_while_it_waits_does_not_run_on_the_next_worker(app, declare, ran):
+    sync = declare(scope="running")
+    with lock_of(sync, 7):
+        cancelled_id = run(sync, message_of(sync, "cancelled"))
+        app.control.revoke(cancelled_id)
+        end_waits(app, [cancelled_id])  # as the old worker does when it gets the command
+        dispatch(app)
+    run_next(sync)
+    assert (ran, parked(app)) == ([], 0)
 
 
 def test_revoked_call_and_the_next_one_both_run_if_no_worker_knows_of_the_revocation(app, declare, ran):

@@ -341,10 +341,21 @@ def _reserve_key(call: PreparedCall, connection: ProcessConnection, *, is_repeat
     if isinstance(outcome, KeyTaken) and wanted.is_retry:
         # A retry is sent even if another task has reserved the key.  A replaceable retry gets the reservation version 0, from which
         # the worker can see that the other task has replaced the retry.
-        if wanted.is_replaceable:
+        if _is_replaced_retry(call, outcome):
             return KeyReserved(Reservation(call.reservation_path, version=0))
         return None
     return outcome
+
+
+def _is_replaced_retry(retry: PreparedCall, taken: KeyTaken) -> bool:
+    """Whether the task that has the key runs instead of this retry."""
+    if not retry.wanted.is_replaceable:
+        return False
+    headers_of_last_attempt = retry.options.get("headers") or {}
+    if CONDITION_HEADER in headers_of_last_attempt:
+        return True
+    # The last attempt had no reservation, as in a canvas.  So the queued call may be the older one.
+    return taken.queued is None or not retry.wanted.is_due_long_before(taken.queued)
 
 
 def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> None:

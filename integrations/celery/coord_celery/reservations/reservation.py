@@ -181,7 +181,10 @@ class QueuedTask:
         # Any call replaces a task that is due much later, unless that task is a retry: an earlier run would likely fail again.
         if queued.is_retry:
             return False
-        return queued.due > self.due + LATER_S
+        return self.is_due_long_before(queued)
+
+    def is_due_long_before(self, other: "QueuedTask") -> bool:
+        return other.due > self.due + LATER_S
 
     def condition(self) -> Condition:
         """Return the condition of its message, if a newer call can take its place."""

@@ -125,8 +125,11 @@ def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
 
 
 def _check_revoked(run: Run) -> Outcome | None:
-    """Return the outcome of a redelivered message whose task is revoked.  The workers that got the command may all be gone."""
-    if run.is_call or not may_be_redelivered(run.request):
+    """Return the outcome of a revoked task that a worker has had before.  The workers that got the command may all be gone."""
+    if run.is_call:
+        return None
+    was_wait_ended = run.parked_header is not None and run.parked_header.expired  # a revocation ends it, as a timeout does
+    if not (was_wait_ended or may_be_redelivered(run.request)):
         return None
     if not is_revoked(run.task._coord_link.client(), run.task_id):
         return None

@@ -19,8 +19,8 @@ import math
 import time
 from dataclasses import replace
 
-from coord_celery.copies import may_be_redelivered
-from coord_celery.messages import Condition, Reservation, expiry_of, message_id_of
+from coord_celery.copies import is_redelivered, may_be_redelivered
+from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, message_id_of
 from coord_celery.reservations import newest_call
 from coord_celery.reservations.newest_call import NewestCall
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
@@ -63,19 +63,29 @@ def check(run: Run) -> Outcome | None:
 def _check_without_reservation(run: Run, own: Reservation, condition: Condition) -> Outcome | None:
     """Return the outcome of a message whose reservation is missing; None if it can request the lock."""
     # A retry with the version 0 has had no reservation, so another call has deleted it.
-    may_have_deleted_it = own.version > 0 and _may_have_started(run)
-    if not may_have_deleted_it:
-        may_have_expired = time.time() >= condition.until
-        return None if may_have_expired else _drop_message(run)
+    if own.version == 0 or not _may_have_started(run):
+        return _drop_unless_overdue(run, condition)
 
     client = run.task._coord_link.client()
     newest = newest_call.read(client, own.path)
     if newest.version > own.version:
         return _drop_message(run, newest.task_id)
+    if newest.version == own.version and newest.is_interrupted:
+        return None
+
+    is_sent_again = is_redelivered(run.request) or ATTEMPT_HEADER in run.headers
+    if not is_sent_again:  # it was parked with its reservation, and a worker of release 0.7 has started a newer call
+        return _drop_unless_overdue(run, condition)
     if (dropped := run.check_copies()) is not None:
         return dropped
     newest_call.record(client, own.path, NewestCall(run.task_id, own.version, condition.until, is_interrupted=True))
     return None
+
+
+def _drop_unless_overdue(run: Run, condition: Condition) -> Outcome | None:
+    if time.time() >= condition.until:  # the reservation may have expired
+        return None
+    return _drop_message(run)
 
 
 def _may_have_started(run: Run) -> bool:
@@ -151,8 +161,10 @@ def _may_run_although_replaced(run: Run, own: Reservation, newest: QueuedTask) -
 
 
 def _may_never_run(run: Run, newest: QueuedTask) -> bool:
-    """Whether the newest call is revoked or abandoned, or no call is known to be sent."""
+    """Whether the newest call is revoked, abandoned or expired, or no call is known to be sent."""
     if newest.is_abandoned or ANY_TASK in newest.instead_of:
+        return True
+    if 0 < newest.expires <= time.time():
         return True
     last_sent_id = newest.instead_of[-1] if newest.instead_of else newest.task_id
     return is_revoked(run.task._coord_link.client(), last_sent_id)
@@ -197,5 +209,7 @@ def _drop_message(run: Run, newest_task_id: str | None = None) -> Outcome:
     if newest_task_id == run.task_id:  # the result belongs to a retry or a newer call
         return Outcome(Action.DROP, reason=reason)
     if run.grant is None and _holder_task_id(run) == run.task_id:  # the result belongs to a copy that runs
+        if run.task.acks_late and may_be_redelivered(run.request):  # if that copy's worker is dead, this message must store one
+            return Outcome(Action.WAIT_FOR_LOCK, path=run.lock_path, other=run.task_id)
         return Outcome(Action.DROP, reason=reason)
     return skip(reason, other=newest_task_id)
