@@ -179,6 +179,24 @@ def test_interrupted_call_gets_a_result_if_it_is_replaced_while_its_dead_worker_
     assert (ran, result.state, parked(app)) == (["new"], "SUCCESS", 0)
 
 
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_replaced_call_that_waits_for_its_dead_worker_runs_only_if_the_newer_one_is_revoked(
+    app, declare, ran, monkeypatch, is_revoked
+):
+    sync = declare(on_duplicate="replace", acks_late=True)
+    old = message_of(sync, "old")
+    interrupt(sync, old, monkeypatch)
+    new = message_of(sync, "new")
+    with lock_of(sync, 7, label=old.headers["id"]):
+        run(sync, old, redelivered=True)
+    if is_revoked:
+        app.control.revoke(new.headers["id"])
+    run(sync, new, redelivered=True)
+    dispatch(app)
+    run(sync, take(sync), redelivered=not is_revoked)
+    assert ran == ["old" if is_revoked else "new"]
+
+
 @pytest.mark.parametrize("fate", ["is revoked", "expires", "cannot be sent"])
 def test_interrupted_call_runs_again_if_the_newer_one_will_not_run(app, declare, ran, monkeypatch, fate):
     sync = declare(on_duplicate="replace", acks_late=True)

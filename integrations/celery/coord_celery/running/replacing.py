@@ -57,7 +57,10 @@ def check(run: Run) -> Outcome | None:
         return _check_without_reservation(run, own, condition)
 
     _let_newest_run(run, current, newest)
-    return _drop_message(run, newest.task_id)
+    outcome = _drop_message(run, newest.task_id)
+    if outcome.comes_again:
+        _record_interrupted(run, own, condition)
+    return outcome
 
 
 def _check_without_reservation(run: Run, own: Reservation, condition: Condition) -> Outcome | None:
@@ -66,8 +69,7 @@ def _check_without_reservation(run: Run, own: Reservation, condition: Condition)
     if own.version == 0 or not _may_have_started(run):
         return _drop_unless_overdue(run, condition)
 
-    client = run.task._coord_link.client()
-    newest = newest_call.read(client, own.path)
+    newest = newest_call.read(run.task._coord_link.client(), own.path)
     if newest.version > own.version:
         return _drop_message(run, newest.task_id)
     if newest.version == own.version and newest.is_interrupted:
@@ -78,7 +80,7 @@ def _check_without_reservation(run: Run, own: Reservation, condition: Condition)
         return _drop_unless_overdue(run, condition)
     if (dropped := run.check_copies()) is not None:
         return dropped
-    newest_call.record(client, own.path, NewestCall(run.task_id, own.version, condition.until, is_interrupted=True))
+    _record_interrupted(run, own, condition)
     return None
 
 
@@ -91,6 +93,11 @@ def _drop_unless_overdue(run: Run, condition: Condition) -> Outcome | None:
 def _may_have_started(run: Run) -> bool:
     """Whether a worker may have requested the lock for this message before."""
     return may_be_redelivered(run.request) or run.other_requeues > 0
+
+
+def _record_interrupted(run: Run, own: Reservation, condition: Condition) -> None:
+    call = NewestCall(run.task_id, own.version, condition.until, is_interrupted=True)
+    newest_call.record(run.task._coord_link.client(), own.path, call)
 
 
 def _record_if_replacing(run: Run, own: Reservation, queued: QueuedTask) -> None:
