@@ -28,8 +28,9 @@ logger = logging.getLogger("coord.celery")
 ROOT = "/celery/revoked"
 _BUCKETS, _IDS_MAX = 256, 100
 
-#: TTL of the list of revoked tasks after its last change, in seconds: as long as Celery's workers remember a revoked task.
-REMEMBERED_S = 3 * 3600.0
+#: TTL of the list of revoked tasks after its last change, in seconds.  A worker reads it only when a task is due, so it must
+#: outlast long countdowns.
+REMEMBERED_S = 35 * 86400.0
 
 #: The byte that follows the digest of a task id in the stored list: the task was revoked, or also terminated.
 _REVOKED, _TERMINATED = b"r", b"t"

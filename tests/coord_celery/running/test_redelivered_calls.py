@@ -13,7 +13,7 @@ from coord_celery.commands.queue import keys_of
 from coord_celery.messages import own_headers
 from coord_celery.waiting.parking import end_waits
 
-from coord_core import DistributedValue, errors
+from coord_core import DistributedValue, connect, errors
 from coord_core.client.jobs import Jobs
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
 from tests.support.waiting import until
@@ -47,11 +47,11 @@ def records(app):
 
 @pytest.fixture
 def record_ttls(monkeypatch):
-    """The TTLs with which records of replaced calls were written, in days."""
+    """The TTLs with which records of replaced or revoked calls were written, in days."""
     ttls, write = [], DistributedValue.compare_and_set
 
     def listen(value, *args, **options):
-        if "/celery/replaced/" in value.path:
+        if "/celery/replaced/" in value.path or "/celery/revoked/" in value.path:
             ttls.append(round(options["ttl"] / DAY_S))
         return write(value, *args, **options)
 
@@ -160,6 +160,44 @@ def test_interrupted_call_that_waits_does_not_run_after_a_newer_one(app, declare
     dispatch(app)
     run_next(sync)
     assert ran == ["new"]
+
+
+def test_interrupted_call_does_not_run_if_it_comes_back_while_a_newer_one_runs(app, declare, ran, monkeypatch):
+    sync = declare(on_duplicate="replace", acks_late=True)
+    old = message_of(sync, "old")
+    interrupt(sync, old, monkeypatch)
+    with lock_of(sync, 7, label=run(sync, message_of(sync, "new"))):
+        result = sync.AsyncResult(run(sync, old, redelivered=True))
+    assert (ran, result.state, parked(app)) == (["new"], "SUCCESS", 0)
+
+
+def test_interrupted_call_does_not_run_if_it_comes_back_in_the_cooldown_of_a_newer_one(app, declare, ran, monkeypatch):
+    sync = declare(on_duplicate="replace", acks_late=True, cooldown=600)
+    old = message_of(sync, "old")
+    interrupt(sync, old, monkeypatch)
+    run(sync, message_of(sync, "new"))
+    result = sync.AsyncResult(run(sync, old, redelivered=True))
+    assert (ran, result.state, parked(app)) == (["new"], "SUCCESS", 0)
+
+
+@pytest.mark.parametrize("holder", ["another program", "an older call that runs again"])
+def test_interrupted_call_runs_again_after_a_holder_that_is_no_newer_call(app, declare, ran, monkeypatch, holder):
+    sync = declare(on_duplicate="replace", acks_late=True)
+    old = message_of(sync, "old")
+    interrupt(sync, old, monkeypatch)
+    new = message_of(sync, "new")
+    interrupt(sync, new, monkeypatch)
+    with connect(app.conf.coord_url) as program:
+        if holder == "another program":
+            lock = program.lock(sync.guard.gate_path(sync.name, sync.coord_key((7,), {})), label="backup")
+        else:
+            lock = lock_of(sync, 7, label=run(sync, old, redelivered=True))
+        with lock:
+            run(sync, new, redelivered=True)
+    assert parked(app) == 1
+    dispatch(app)
+    run_next(sync)
+    assert ran[-1] == "new"
 
 
 @pytest.mark.parametrize("is_overtaken", [False, True])
@@ -294,6 +332,11 @@ def test_revoked_call_does_not_run_when_it_is_redelivered(app, declare, ran, opt
     run(sync, cancelled, redelivered=True)
     run(sync, wanted, redelivered=True)
     assert ran == ["wanted"]
+
+
+def test_record_of_a_revocation_outlasts_a_countdown_of_a_month(declare, record_ttls):
+    declare().apply_async((7, "reminder"), countdown=31 * DAY_S).revoke()
+    assert record_ttls == [35]
 
 
 def test_revoked_call_stays_revoked_if_the_cluster_is_down_when_it_is_redelivered(app, declare, ran, monkeypatch):

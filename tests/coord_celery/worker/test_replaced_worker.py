@@ -1,5 +1,7 @@
 """A new worker gets the messages of the one that it replaces.  It runs no call that was replaced or revoked, and loses no other."""
 
+import signal
+
 import pytest
 from celery import chord, states
 from coord_celery import singleton_workflow
@@ -62,6 +64,25 @@ def test_newest_call_runs_again_after_it_has_waited_for_the_lock_of_its_killed_w
     shop.end_sessions(worker)
     result.get(timeout=60)
     assert task_ids_of_runs(shop, "price") == [result.id] * 2
+
+
+@pytest.mark.slow
+@on_both_brokers
+def test_interrupted_call_does_not_run_after_the_newer_one_that_has_started_in_a_cold_shutdown(shop):
+    """The lock is released before the message returns to the broker."""
+    worker, gate = shop.start_worker("-c", "1", "--prefetch-multiplier", "1"), shop.gate()
+    old = shop.task("newest").delay("price", gate)
+    shop.run_of(old.id)
+    shop.start_worker("-c", "2")
+    new = shop.task("newest").delay("price", gate)
+    shop.wait_parked(new)
+    worker.process.send_signal(signal.SIGQUIT)
+    worker.process.wait(60)
+    shop.run_of(new.id)
+    until(lambda: old.state == states.SUCCESS, "the older call is dropped")
+    shop.open_gate(gate)
+    new.get(timeout=60)
+    assert task_ids_of_runs(shop, "price") == [old.id, new.id]
 
 
 @on_both_brokers

@@ -12,7 +12,8 @@ not run any more.
 
 The start of the newest call deletes the reservation.  So a message that finds none was replaced, unless it has started itself and
 was interrupted.  To tell the two apart, a call that has replaced another one is recorded before its reservation is deleted
-(`reservations/newest_call.py`).  An interrupted call is recorded when it comes back, so that the next call replaces it, too.
+(`reservations/newest_call.py`).  An interrupted call is recorded when it comes back, so that the next call replaces it, too.  If
+a newer call has the lock by then, it is dropped.
 """
 
 import math
@@ -21,12 +22,14 @@ from dataclasses import replace
 
 from coord_celery.copies import is_redelivered, may_be_redelivered
 from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, message_id_of
+from coord_celery.project import Project
 from coord_celery.reservations import newest_call
 from coord_celery.reservations.newest_call import NewestCall
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.running.decide import Action, Outcome, skip
 from coord_celery.running.run_state import Run
+from coord_core import Owner
 
 
 def check(run: Run) -> Outcome | None:
@@ -78,6 +81,8 @@ def _check_without_reservation(run: Run, own: Reservation, condition: Condition)
     is_sent_again = is_redelivered(run.request) or ATTEMPT_HEADER in run.headers
     if not is_sent_again:  # it was parked with its reservation, and a worker of release 0.7 has started a newer call
         return _drop_unless_overdue(run, condition)
+    if _is_held_by_newer_call(run, newest):
+        return _drop_unless_overdue(run, condition)
     if (dropped := run.check_copies()) is not None:
         return dropped
     _record_interrupted(run, own, condition)
@@ -93,6 +98,14 @@ def _drop_unless_overdue(run: Run, condition: Condition) -> Outcome | None:
 def _may_have_started(run: Run) -> bool:
     """Whether a worker may have requested the lock for this message before."""
     return may_be_redelivered(run.request) or run.other_requeues > 0
+
+
+def _is_held_by_newer_call(run: Run, recorded: NewestCall) -> bool:
+    """Whether a call that has started after this interrupted one has the lock.  The recorded call is older, and may run again."""
+    holder = _holder(run)
+    if holder is None or holder.label in (run.task_id, recorded.task_id):
+        return False
+    return run.task._coord_link.settings.project.is_same(Project.of_owner(holder))  # other programs can take the lock, too
 
 
 def _record_interrupted(run: Run, own: Reservation, condition: Condition) -> None:
@@ -178,22 +191,27 @@ def _may_never_run(run: Run, newest: QueuedTask) -> bool:
 
 
 def _may_expire_first(run: Run, newest: QueuedTask) -> bool:
-    """Whether the newest call has expired, or expires before this message."""
-    if newest.expires <= 0:
-        return False
+    """Whether the newest call expires before this message."""
     own_expiry = expiry_of(run.request) or math.inf
-    return newest.expires < max(time.time(), own_expiry)
+    return 0 < newest.expires < own_expiry
 
 
 def _holder_task_id(run: Run) -> str | None:
-    """Return the id of the task that has the run's lock, or whose cooldown keeps it closed."""
+    holder = _holder(run)
+    if holder is None:
+        return None
+    return holder.label
+
+
+def _holder(run: Run) -> Owner | None:
+    """Return the owner that has the run's lock, or whose cooldown keeps it closed."""
     if not run.takes_lock:
         return None
     lock = run.task._coord_link.client().lock(run.lock_path, label="")
     holder = lock.holder() or lock.closure()
     if holder is None:
         return None
-    return holder.owner.label
+    return holder.owner
 
 
 def _write_reservation(run: Run, reservation: Reservation, queued: QueuedTask) -> bool:
