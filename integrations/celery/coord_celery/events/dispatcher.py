@@ -6,20 +6,16 @@ there. The topic gets task events without `-E`, and it gets no heartbeats.
 Only a worker's dispatcher records events; `app.events` also creates dispatchers for programs that publish tasks.
 """
 
-import re
 from typing import Any
 
 from celery.events import dispatcher, event
 from celery.utils.time import utcoffset
 
 from coord_celery.events.recorder import Recorder
-from coord_celery.events.records import TaskDelivery
+from coord_celery.events.records import TaskDelivery, unregistered_name
 
 _RECEIVED, _HEARTBEAT = "task-received", "worker-heartbeat"
 _FAILED = "task-failed"
-
-#: Celery makes no request for a task that the worker does not have, so only this text of its event has the name.
-_NOT_REGISTERED = re.compile(r"""NotRegistered\(['"](.+)['"]\)""")
 
 
 class Dispatcher(dispatcher.EventDispatcher):  # type: ignore[misc]
@@ -65,17 +61,12 @@ class Dispatcher(dispatcher.EventDispatcher):  # type: ignore[misc]
                 delivery, details = self._recorder.arrived
                 recorded = details.field()
             elif type == _FAILED and delivery is None:
-                recorded = _name_of_unregistered(fields)
+                name = unregistered_name(str(fields.get("exception")))
+                if name:
+                    recorded = {"name": name}
             clock = None if blind else self.clock.forward()
             facts = {"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid, "clock": clock}
             self._recorder.record(Event(type, **facts, **fields) | (recorded or {}) | fields, delivery)
         if self._only_records:
             return None
         return super().send(type, blind=blind, retry=retry, retry_policy=retry_policy, Event=Event, **fields)
-
-
-def _name_of_unregistered(fields: dict[str, Any]) -> dict[str, Any]:
-    match = _NOT_REGISTERED.fullmatch(str(fields.get("exception")))
-    if match is None:
-        return {}
-    return {"name": match[1]}

@@ -70,7 +70,7 @@ def _problem_of(event_type: str) -> str | None:
         return None
     if similar[0] in _UNRECORDED:
         return f"is unknown, and {similar[0]!r} {_problem_of(similar[0])}"
-    return f"is unknown, so only your own events can match it; did you mean {' or '.join(map(repr, similar))}?"
+    return f"is not one of Celery's; did you mean {' or '.join(map(repr, similar))}?"
 
 
 def _resembles(event_type: str, name: str) -> bool:

@@ -6,6 +6,7 @@ last part.
 """
 
 import json
+import re
 import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -29,6 +30,8 @@ _UNTRUNCATED_FIELDS = frozenset({_TYPE, "uuid", "record_id", "hostname", "worker
 #: Minimum length of a truncated field, in characters.
 _FIELD_MIN = 500
 
+_NOT_REGISTERED = re.compile(r"""NotRegistered\(['"](.+)['"]\)""")
+
 _to_json = json.JSONEncoder(
     default=lambda value: str(value) if isinstance(value, UUID) else repr(value), separators=(",", ":")
 ).encode
@@ -42,6 +45,14 @@ class TaskDelivery(NamedTuple):
     attempt: str
     #: Whether the message is acknowledged after the task has ended.
     acks_late: bool
+
+
+def unregistered_name(exception: str) -> str:
+    """Return the name of a task that the worker does not have, or "".  Only the exception of its `task-failed` has that name."""
+    match = _NOT_REGISTERED.fullmatch(exception)
+    if match is None:
+        return ""
+    return match[1]
 
 
 def identify(event: Event, delivery: TaskDelivery | None = None) -> Event:

@@ -6,7 +6,6 @@ Every client that may use the topic can publish events, so all fields are valida
 
 import asyncio
 import json
-import re
 import sys
 from collections.abc import Sequence
 from datetime import datetime
@@ -17,7 +16,7 @@ from typing import Any
 import msgspec
 
 from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details
-from coord_celery.events.records import GAP
+from coord_celery.events.records import GAP, unregistered_name
 from coord_celery.monitoring.arrivals import Arrivals, Sent
 from coord_celery.monitoring.logs import Logs
 from coord_celery.monitoring.task_info import TaskInfo
@@ -49,8 +48,6 @@ _END_EVENTS = frozenset(
 )
 
 _NO_DETAILS = Details()
-#: Extracts the name of an unregistered task from the exception in its only event.
-_NOT_REGISTERED = re.compile(r"NotRegistered\('(.+)'\)")
 
 
 class Event(msgspec.Struct, gc=False):
@@ -408,7 +405,7 @@ class _SentCalls(TopicIndex):
 def _update_name(record: TaskRecord, event: Event) -> None:
     if not event.name:
         if not record.name:
-            record.name = _unregistered_name(event)
+            record.name = unregistered_name(event.exception or "")[:_TEXT_MAX]
         return
 
     if event.type == IGNORED and record.name:  # a task that replaces itself may end after its successor has arrived
@@ -422,13 +419,6 @@ def _update_name(record: TaskRecord, event: Event) -> None:
         # The events of the last step may have been recorded first.
         record.last_step = record.last_step or record.name
     record.name = sys.intern(event.name[:_TEXT_MAX])
-
-
-def _unregistered_name(event: Event) -> str:
-    match = _NOT_REGISTERED.fullmatch(event.exception or "")
-    if match is None:
-        return ""
-    return match[1][:_TEXT_MAX]
 
 
 def _describes_call(record: TaskRecord, event: Event) -> bool:
