@@ -1,5 +1,6 @@
 """Events of real workers on a real topic, also after kills, and the handlers that are called for them."""
 
+import contextlib
 import json
 import signal
 import subprocess
@@ -85,7 +86,7 @@ def test_celery_event_state_built_from_the_topic_has_every_task(make_recorded_sh
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])
 def test_event_that_ends_a_task_has_its_name_only_on_the_topic(make_recorded_shop, pool):
     shop = make_recorded_shop(include=["tests.coord_celery.events.endings"])
-    shop.start_worker("-E", "-P", pool, "-c", "2")
+    worker = shop.start_worker("-E", "-P", pool, "-c", "2")
     calls = [(how, {}) for how in ("succeed", "fail", "ignore", "reject", "retry")]
     calls += [("succeed", {"expires": -1}), ("fail", {"shadow": "alias"})]
     if pool in ("prefork", "gevent"):
@@ -99,15 +100,22 @@ def test_event_that_ends_a_task_has_its_name_only_on_the_topic(make_recorded_sho
     at_broker = []
     with shop.app.connection_for_read() as connection:
         receiver = shop.app.events.Receiver(connection, handlers={"*": at_broker.append})
-        with receiver.consumer_context(wakeup=True) as (listening, _, _):
-            while not at_broker:  # a heartbeat shows that the receiver has subscribed
-                listening.drain_events(timeout=60)
+        with receiver.consumer_context(wakeup=False) as (listening, _, _):
+
+            def gets_heartbeat():
+                receiver.wakeup_workers()  # Redis drops the command or the heartbeat if its receiver has not subscribed yet
+                with contextlib.suppress(TimeoutError):
+                    listening.drain_events(timeout=1)
+                return at_broker
+
+            until(gets_heartbeat, "the receiver has subscribed")
             names = {shop.app.send_task("end", [how], **options).id: options.get("shadow", "end") for how, options in calls}
             names[shop.app.send_task("nobody's").id] = "nobody's"
             until(lambda: ids(ends(events(shop))) == set(names), "all tasks have ended")
             while len(ids(ends(at_broker))) < len(ids(event for event in ends(events(shop)) if event["type"] != "coord-ignored")):
                 listening.drain_events(timeout=60)
 
+    worker.stop()  # a pool process that Celery has just replaced would outlive a SIGKILL
     assert {(event["uuid"], event.get("name")) for event in ends(events(shop))} == set(names.items())
     assert [event for event in ends(at_broker) if "name" in event] == []
 
