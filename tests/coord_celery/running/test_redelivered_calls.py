@@ -200,6 +200,21 @@ def test_interrupted_call_runs_again_after_a_holder_that_is_no_newer_call(app, d
     assert ran[-1] == "new"
 
 
+def test_newest_of_several_interrupted_calls_runs_last(app, declare, ran, monkeypatch):
+    sync = declare(on_duplicate="replace", acks_late=True)
+    messages = []
+    for text in "abc":
+        messages.append(message_of(sync, text))
+        interrupt(sync, messages[-1], monkeypatch)
+    with lock_of(sync, 7, label=run(sync, messages[0], redelivered=True)):
+        for message in messages[1:]:
+            run(sync, message, redelivered=True)
+    while parked(app):
+        dispatch(app)
+        run_next(sync)
+    assert ran == ["a", "c"]
+
+
 @pytest.mark.parametrize("is_overtaken", [False, True])
 def test_interrupted_call_gets_a_result_if_it_is_replaced_while_its_dead_worker_has_the_lock(
     app, declare, ran, monkeypatch, is_overtaken

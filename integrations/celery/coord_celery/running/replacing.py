@@ -13,7 +13,7 @@ not run any more.
 The start of the newest call deletes the reservation.  So a message that finds none was replaced, unless it has started itself and
 was interrupted.  To tell the two apart, a call that has replaced another one is recorded before its reservation is deleted
 (`reservations/newest_call.py`).  An interrupted call is recorded when it comes back, so that the next call replaces it, too.  If
-a newer call has the lock by then, it is dropped.
+a newer call has the lock by then, the interrupted call is dropped.
 """
 
 import math
@@ -101,9 +101,11 @@ def _may_have_started(run: Run) -> bool:
 
 
 def _is_held_by_newer_call(run: Run, recorded: NewestCall) -> bool:
-    """Whether a call that has started after this interrupted one has the lock.  The recorded call is older, and may run again."""
+    """Whether a call that has started after this interrupted one has the lock."""
+    if recorded.is_interrupted:  # the holder is an older call that runs again: a newer one would have overwritten the record
+        return False
     holder = _holder(run)
-    if holder is None or holder.label in (run.task_id, recorded.task_id):
+    if holder is None or holder.label == run.task_id:
         return False
     return run.task._coord_link.settings.project.is_same(Project.of_owner(holder))  # other programs can take the lock, too
 
