@@ -441,7 +441,7 @@ def test_call_that_has_left_its_queue_and_reached_no_worker_is_lost(stage, conso
     stage.report(server=ServerReport(**{name: time.time() - ago for name, ago in server.items()}))
     stage.publish(sent("a", "b"), delivery("a", "started", "succeeded"))
     assert console.worst()[1].startswith(LOST + cause)
-    assert "At least one call" in console.get("/").text
+    assert "At least 1 of them" in console.get("/").text
     stage.publish(delivery("b", "started", "succeeded"))
     assert console.worst() == FINE
 

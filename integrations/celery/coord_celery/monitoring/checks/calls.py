@@ -209,8 +209,6 @@ def _describe_calls(batches: Sequence[Sent], call_counts: Mapping[Sent, int]) ->
     last = max(batches, key=attrgetter("at"))
     count = sum(call_counts[batch] for batch in batches)
     source = f"At least {count:,} of them, the last {ago(last.at)} ago"
-    if count == 1:
-        source = f"At least one call, {ago(last.at)} ago"
     if last.caller or last.host:
         source += f" from {last.origin}"
     return names, source
