@@ -101,15 +101,19 @@ class ScheduledWork(Blocking[AsyncScheduledWork]):
     def result(self, timeout: Seconds | None = None) -> Any:
         """Wait for the result of the call and return it.
 
-        The result can be read once, and only by the client that scheduled the call.
+        The result can be read once, and only in the session that scheduled the call. The cluster
+        drops it when the group's last member leaves, unless this method waits for it already.
 
         Args:
             timeout: Seconds to wait; None waits without limit.
 
         Raises:
             TimedOut: No result yet; call `result` again.
-            NotFound: The call was cancelled, its result was read already, or the member left
-                before the call started.
+            NotFound: The result was read already. Or the call has not started: it was cancelled,
+                its member left first, or it is not due yet. After a lost session, a call that is
+                not due yet still runs unless you `cancel` it.
+            OutcomeUnknown: The call may have run. Its member ended after the start, or the
+                cluster has no result for this session any more.
             CoordError: As `RemoteMember.execute` does.
         """
         return self._client.run(lambda: self._inner.result(timeout))

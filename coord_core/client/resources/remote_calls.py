@@ -22,7 +22,7 @@ from coord_core.client.resources.retries import Retries
 from coord_core.client.runtime.nested_calls import Activity, Wait
 from coord_core.client.runtime.running import CANCELLED, CallOutcome, cut, encode_arguments, result_of, run
 from coord_core.client.session.subscriptions import StateDelivered
-from coord_core.errors import CoordError, LostError, NotFound, TimedOut
+from coord_core.errors import CoordError, LostError, NotFound, OutcomeUnknown, TimedOut
 from coord_core.protocol.remote_calls import (
     WORK_DATA_BYTES_MAX,
     WORK_MESSAGE_BYTES_MAX,
@@ -37,6 +37,7 @@ from coord_core.protocol.remote_calls import (
     WorkState,
     WorkSubmit,
 )
+from coord_core.system.clocks import clock
 from coord_core.types import MemberId, WorkId
 
 if TYPE_CHECKING:
@@ -57,6 +58,8 @@ _BACKLOG_MAX = 2_000
 #: A call that is made from a callback or listener (a nested call) is marked by encoding its arguments with msgpack's longest array
 #: header. That is still valid msgpack, so nodes pass the mark on, and members of earlier releases ignore it.
 _NESTED_MARK = b"\xdd"
+#: A call is certainly not due before this part of its delay has passed here.  The leader's clock may be 1% faster, as for leases.
+_CERTAIN_PART_OF_DELAY = 0.99
 
 
 class AsyncRemoteMember(Handle):
@@ -133,9 +136,12 @@ class AsyncRemoteMember(Handle):
         delay_ms, data = arguments.delay_ms(delay), encode_arguments(args, WORK_DATA_BYTES_MAX)
         data = _mark_if_nested(data, Wait(self._client.driver()))  # the caller may wait for the result later
         operation = WorkSubmit(self._full_path, self.member, text("name", name), data, delay_ms, check_bool("retry", retry))
+        earliest_start_s = clock() + _CERTAIN_PART_OF_DELAY * delay_ms / 1000
         scheduled = await self._client.driver().run(operation, self._full_path)
         assert isinstance(scheduled, WorkScheduled)
-        return AsyncScheduledWork(self._client, self.path, scheduled.work, name)
+        work = AsyncScheduledWork(self._client, self.path, scheduled.work, name)
+        work._earliest_start_s = earliest_start_s
+        return work
 
 
 class AsyncScheduledWork:
@@ -160,6 +166,10 @@ class AsyncScheduledWork:
         self._client = client
         self._full_path = client.url.namespace + path
         self._name = name
+        # On `clock`: the call cannot start before this time.
+        self._earliest_start_s = 0.0
+        # Whether the program knows how the call has ended: it has read the result, or the call will never start.
+        self._is_settled = False
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.work} of {self.path}: {self._name}>"
@@ -167,19 +177,23 @@ class AsyncScheduledWork:
     async def result(self, timeout: Seconds | None = None) -> Any:
         """Wait for the result of the call and return it.
 
-        The result can be read once, and only by the client that scheduled the call.
+        The result can be read once, and only in the session that scheduled the call. The cluster
+        drops it when the group's last member leaves, unless this method waits for it already.
 
         Args:
             timeout: Seconds to wait; None waits without limit.
 
         Raises:
             TimedOut: No result yet; call `result` again.
-            NotFound: The call was cancelled, its result was read already, or the member left
-                before the call started.
+            NotFound: The result was read already. Or the call has not started: it was cancelled,
+                its member left first, or it is not due yet. After a lost session, a call that is
+                not due yet still runs unless you `cancel` it.
+            OutcomeUnknown: The call may have run. Its member ended after the start, or the
+                cluster has no result for this session any more.
             CoordError: As `AsyncRemoteMember.execute` does.
         """
-        operation, left = WorkAwait(self._full_path, self.work), timeout_seconds(timeout)
-        return await _result_of_call(Wait(self._client.driver()).run(operation, self._full_path), self._name, left)
+        left = timeout_seconds(timeout)
+        return await _result_of_call(self._wait_until_done(), self._name, left)
 
     async def cancel(self) -> bool:
         """Cancel the call; return False if it has started or is over."""
@@ -187,7 +201,29 @@ class AsyncScheduledWork:
             await self._client.driver().run(WorkCancel(self._full_path, self.work), self._full_path)
         except NotFound:
             return False
+        self._is_settled = True
         return True
+
+    async def _wait_until_done(self) -> object:
+        """Return the cluster's `WorkDone`.  Its `NotFound` may only mean that it has forgotten the call."""
+        try:
+            done = await Wait(self._client.driver()).run(WorkAwait(self._full_path, self.work), self._full_path)
+        except NotFound as error:
+            if _says_not_begun(error):
+                self._is_settled = True
+            if self._is_settled:
+                raise
+            if clock() < self._earliest_start_s:
+                advice = f"{self._name} is not due yet; cancel() it before you schedule it again"
+                raise NotFound(f"{error.message}.  {advice}", **error.details) from None
+            raise OutcomeUnknown(
+                f"{self._name} may or may not have run: {self.path} has no result of work {self.work} for this caller.  The group's "
+                "last member has left, the group has dropped an old result, this client has lost its session, or another call of "
+                "result() waits for it",
+                **error.details,
+            ) from None
+        self._is_settled = True
+        return done
 
 
 class Callee:
@@ -300,6 +336,11 @@ def _mark_if_nested(data: bytes, wait: Wait) -> bytes:
     count, items = (int.from_bytes(data[1:3]), data[3:]) if data.startswith(b"\xdc") else (data[0] & 0x0F, data[1:])
     marked = _NESTED_MARK + count.to_bytes(4) + items
     return marked if len(marked) <= WORK_DATA_BYTES_MAX else data
+
+
+def _says_not_begun(error: NotFound) -> bool:
+    """Return whether the cluster has ended the call before its start.  Only the message tells a cancelled call from a lost one."""
+    return "member" in error.details or error.message.endswith(" was cancelled")
 
 
 def _occupies_slot(running: "tuple[Activity, asyncio.Task[None]]") -> bool:
