@@ -10,7 +10,7 @@ x-node: &node
   read_only: true
   tmpfs: [/tmp]
   restart: unless-stopped
-  # Unlike the image's own check, this one fails if a node knows no leader.  So others can wait for the cluster.
+  # Unlike the image's own check, this one fails if a node knows no leader or still catches up.  So others can wait for the cluster.
   healthcheck:
     test: [CMD, python3, /opt/coord/healthcheck.py, /readyz]
     interval: 5s

@@ -20,7 +20,7 @@ from functools import cached_property
 from coord_core.health.report import ClusterReport, NodeReport, is_tunnelled
 from coord_core.protocol.access import IN_FILE, ROLES_OF_PEOPLE, TokenExpiry
 from coord_core.protocol.members import START_EMPTY
-from coord_core.protocol.messages import CHECK_IT, DatabaseProblem, NodeStatus
+from coord_core.protocol.messages import AWAITS_LEADER, CHECK_IT, DatabaseProblem, NodeStatus
 from coord_core.text import show_duration
 
 #: A node with this share of its maximum number of clients is reported.
@@ -247,7 +247,17 @@ class _ClusterSummary:
         copying = "copies the leader's state, because the log does not go back far enough"
         known = {} if self.leader is None else dict.fromkeys(self.leader.copying, copying)
         known |= {status.node: status.lag for status in self.answered if status.lag}
+        if self.leader is None:  # Another finding says so, and no node is to blame for it.
+            known = {name: lag for name, lag in known.items() if lag != AWAITS_LEADER}
         return {name: lag for name, lag in known.items() if name not in self.down}
+
+    @cached_property
+    def learners(self) -> frozenset[str]:
+        """The names of the nodes that do not vote.  A new node is no member in its own view until it has applied its addition."""
+        if self.engine:
+            return frozenset()
+        listed = frozenset(member.name for member in self.report.members).difference(self.report.voters)
+        return listed.union(status.node for status in self.answered if not status.votes)
 
     @cached_property
     def misfits(self) -> Mapping[str, str]:
@@ -640,13 +650,12 @@ def _check_replica_states(facts: _ClusterSummary) -> Iterator[Finding]:
             what = f"it has replaced a wrong state {times} since it started"
             yield Finding(what, CHECK_IT, NOTICE, FindingKind.STATE_REPLACED, status.node)
     healing = {status.node for status in facts.answered if status.healing}
-    learners = {member.name for member in facts.report.members} - {*facts.report.voters} if not facts.engine else set[str]()
     for name, lag in facts.behind.items():
-        if name not in healing | learners:
+        if name not in healing | facts.learners:
             yield _lag_finding(facts, name, lag)
-    for name in sorted(learners - {*facts.down}):
+    for name in sorted(facts.learners - {*facts.down}):
         lag = facts.behind.get(name, "is a new node that catches up")
-        yield Finding(f"it does not vote yet: it {lag}", "", NOTICE, FindingKind.NO_VOTE, name)
+        yield Finding(f"it does not vote yet: it {lag}", "", WARNING, FindingKind.NO_VOTE, name)
 
 
 def _lag_finding(facts: _ClusterSummary, name: str, lag: str) -> Finding:

@@ -267,6 +267,8 @@ class Redirect(_Message, frozen=True, tag=23):
 
 #: The advice to the operator after a node has replaced a state that differed from the majority's.
 CHECK_IT = "Check its memory and its disk, and that all nodes run the same release"
+#: The `NodeStatus.lag` of a node that needs a leader before it can catch up.
+AWAITS_LEADER = "has not caught up since its start, and knows no leader"
 
 
 class LostEntries(msgspec.Struct, frozen=True, array_like=True):

@@ -9,6 +9,7 @@ The server's loop and the simulator use the same code.
 - `rights_check`: checks the requests of clients against the rights of their access tokens.
 - `membership`: changes of the cluster's members.  `member_ids`: their ids.
   `known_peers`: the nodes that this node talks to.
+- `catch_up`: whether the node has caught up since its start.
 - `pending_requests`: which client waits for the answer to which command.
 - `reads`: rounds of confirmation by a majority, shared by reads, keep-alives and expiry checks.
 - `leader_state`: the state that only a leader has.  `leases`: how long each session lives, on the leader's clock. `revocations`:

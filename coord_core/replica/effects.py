@@ -88,6 +88,8 @@ class ReplicaStatus:
     refuses: str = ""
     #: The highest commit index that a leader has reported since this node started; 0 before the first report.
     heard_commit: LogIndex = NO_INDEX
+    #: Whether this node has yet to apply what was committed when it first heard from a leader (`catch_up`).
+    is_catching_up: bool = False
     #: Whether this node has no state yet: it reads its snapshot, or waits for the leader's.
     is_loading: bool = False
     #: For how long this node's disk has not answered, if it hangs; otherwise 0.

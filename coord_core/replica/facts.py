@@ -39,7 +39,7 @@ class LeaderReady:
 
 @dataclass(frozen=True, slots=True)
 class SessionsEnded:
-    """Sessions that the entry at `index` closed or expired."""
+    """Sessions that the entry at `index` closed or expired.  A node that catches up after its start does not report them."""
 
     index: LogIndex
     sessions: tuple[SessionId, ...]

@@ -67,6 +67,7 @@ from coord_core.raft.outbox import PersistAck
 from coord_core.raft.progress import ProgressState
 from coord_core.raft.state import RaftRole
 from coord_core.replica.access_view import NO_STATE, AccessView, Freshness
+from coord_core.replica.catch_up import CatchUp
 from coord_core.replica.config import ReplicaConfig
 from coord_core.replica.effects import ChunkRead, Effects, ReplicaStatus, with_records
 from coord_core.replica.entry_format import HAS_NONCE, decode_entry, timestamp_prefix
@@ -187,6 +188,7 @@ class Replica:
             self._raft.await_log()
         self._bootstrap_index = restored.bootstrap.snapshot.index
         self._applied: LogIndex = restored.metadata.index
+        self._catch_up = CatchUp(self._raft)
         self._messages: deque[PeerMessage] = deque()
         self._reads = Reads(work)
         #: The open connections over which a client has sent a request.
@@ -255,6 +257,7 @@ class Replica:
             durable_commit=self._raft.durable_commit,
             refuses=self._admission.reason(self._membership.members) if self._admission.refuses_commands else "",
             heard_commit=self._raft.heard_commit,
+            is_catching_up=not self._catch_up.is_done,
             is_loading=self.is_loading,
             disk_hangs_ms=self._health.disk.hangs_ms,
             hung_disks=tuple(filter(self._health.hangs, self._membership.members)),
@@ -525,6 +528,8 @@ class Replica:
             self._apply_committed_entries(now_ms, lease_ms, effects)
         elif effects.persist is not None and not acknowledges and self._raft.role is not RaftRole.LEADER:
             self._awaits_write = True
+        if not self._catch_up.is_done and not self.is_loading:
+            self._catch_up.update(self._applied)
         if effects.persist is not None:  # Check for a disk write again, because applying entries can add one.
             self._health.disk.requests_sent(1)
         if self._applied >= self._snapshots.check_at:
@@ -887,7 +892,7 @@ class Replica:
                 leader_state.dismiss(session)
             for session in done.closed:
                 leader_state.closed(session)
-        if done.closed:
+        if done.closed and self._catch_up.is_done:
             effects.facts.append(SessionsEnded(index, tuple(done.closed), done.expired))
         return done.work + done.effort
 

@@ -265,7 +265,7 @@ class MemberNode:
             connections=len(self._clients),
             storage_bytes=self._storage.size_bytes(),
             uptime_ms=now_ms() - self._began_ms,
-            voters=tuple(sorted({*known.configuration.voters, *known.configuration.outgoing})),
+            voters=self._voters(known),
             learners=known.configuration.learners,
             matched=dict(self._loop.matched()),
             disk="" if free_space is UNMEASURED else free_space.level.name.lower(),
@@ -300,6 +300,12 @@ class MemberNode:
             copies=self._known_peers.copies(now_ms()),
             _expiring_tokens=self._credentials.expiring_tokens(),
         )
+
+    def _voters(self, known: ReplicaStatus) -> tuple[NodeId, ...]:
+        """Return the voters, without a member that this node has replaced: it has the same name, and is in the older entries."""
+        own = self._own
+        replaced = {member.node_id for member in known.members if member.name == own.name and member.node_id != own.node_id}
+        return tuple(sorted({*known.configuration.voters, *known.configuration.outgoing} - replaced))
 
     def lost_entries_deleted(self) -> None:
         self._loop.lost_entries_deleted()

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final
 
+from coord_core.protocol.messages import AWAITS_LEADER
 from coord_core.raft.constants import NO_INDEX
 from coord_core.replica import ReplicaStatus
 from coord_core.types import LogIndex, NodeId
@@ -15,7 +16,8 @@ BLANK: Final = "none yet"
 
 #: A follower that lags by at most this many entries is shown as up to date: they may be on their way.
 LAG_SHOWN = 1_000
-#: A node that lags by more entries than this is not up to date.  A busy leader commits this many entries in a second or two.
+#: A node that has caught up after its start is up to date, unless it lags by more entries than this.  A busy leader commits this
+#: many entries in a second or two.
 BEHIND_MAX = 10_000
 #: A lag above this is not shown as a number: no log keeps so many entries, so the node gets a snapshot.  Such a lag occurs after
 #: `coord recover`, which continues the log at a much greater index.
@@ -90,13 +92,13 @@ def member_progress(status: ReplicaStatus, unreached: Collection[str], silent: C
 
 
 def lag_of(status: ReplicaStatus) -> str:
-    """Return what a node lacks to be up to date, as the rest of a sentence; empty if it is, or if there is no leader."""
+    """Return what a node lacks to be up to date, as the rest of a sentence; empty if it lacks nothing, as far as it knows."""
     if status.healing:
         return status.healing
     if status.is_loading:
         return "loads its snapshot"
     if status.leader is None:
-        return ""
+        return AWAITS_LEADER if status.is_catching_up else ""
     if status.role == "leader":
         return "" if status.ready else "was elected, but takes no commands yet"
     if status.contradicts_leader:
@@ -105,14 +107,19 @@ def lag_of(status: ReplicaStatus) -> str:
         return "copies the leader's state"
     if not status.heard_commit:
         return "has just found the leader, and does not know yet which entries it lacks"
-    return _describe_missing_entries(status) if status.heard_commit - status.applied_index > BEHIND_MAX else ""
+    missing = status.heard_commit - status.applied_index
+    if status.is_catching_up and missing <= 0:
+        return "has just found the leader, and waits for its first entry"
+    if status.is_catching_up or missing > BEHIND_MAX:
+        return _describe_missing_entries(status)
+    return ""
 
 
 def _describe_missing_entries(status: ReplicaStatus) -> str:
     missing = status.heard_commit - status.applied_index
     if status.is_copying or missing > COUNTED_MAX:
         return "copies the leader's state"
-    return f"lacks {missing:,} entries of the log"
+    return "lacks 1 entry of the log" if missing == 1 else f"lacks {missing:,} entries of the log"
 
 
 def _misses_majority(status: ReplicaStatus, silent: Collection[NodeId]) -> bool:

@@ -10,7 +10,7 @@ from coord_core.errors import AuthenticationFailed, Unavailable
 from coord_core.health.document import document
 from coord_core.health.report import ClusterReport, NodeReport, entries_behind
 from coord_core.health.verdict import ERROR, NO_MEMBER, NOTICE, WARNING, FindingKind, Verdict, judge, judge_own
-from coord_core.protocol.messages import CHECK_IT, DatabaseProblem, LostEntries, NodeStatus
+from coord_core.protocol.messages import AWAITS_LEADER, CHECK_IT, DatabaseProblem, LostEntries, NodeStatus
 from tests.health.answers import FOREIGN, MEMBERS, MIB, ON_DATABASE, node_report, unreachable_report
 
 
@@ -255,10 +255,24 @@ def test_node_without_space_for_the_leaders_snapshot_should_be_replaced(disk) ->
 def test_new_nodes_are_reported_as_not_voting_yet() -> None:
     """A cluster that was recovered has one voter until the others have its state."""
     found = judge_own(own("n1", voters=(1,), copying=("n2",)))
-    assert [finding.level for finding in found.findings] == [NOTICE] * 3
+    assert [finding.level for finding in found.findings] == [WARNING, WARNING, NOTICE]
     assert "n3: it does not vote yet: it is a new node that catches up" in texts(found)
     (spare,) = found.of_kind(FindingKind.NO_SPARE)
     assert spare.what == "the cluster works, but stops if its only voter fails"
+
+
+def test_new_node_that_has_not_applied_its_addition_knows_that_it_does_not_vote() -> None:
+    found = judge_own(own("n4", lag="lacks 30 entries of the log"))
+    assert texts(found) == ["n4: it does not vote yet: it lacks 30 entries of the log"]
+
+
+def test_started_node_without_a_leader_is_behind_only_if_the_others_have_one() -> None:
+    started = node_report("n2", leader="", lag=AWAITS_LEADER)
+    found = verdict(node_report("n1"), started, node_report("n3"))
+    assert [(each.kind, each.node) for each in found.at_least(WARNING)] == [(FindingKind.BEHIND, "n2")]
+    assert found.tolerates == 0
+    found = verdict(node_report("n1", role="follower", leader=""), started, node_report("n3", leader=""))
+    assert [each.kind for each in found.findings] == [FindingKind.NO_LEADER]
 
 
 def test_reason_why_peers_cannot_reach_a_node_is_reported() -> None:

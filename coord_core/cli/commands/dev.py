@@ -142,7 +142,7 @@ def with_own_place(engine: str) -> str:
 
 
 def _wait_for_leader(cluster: LocalCluster) -> None:
-    """Return when a quorum of the nodes agrees on a leader, and it knows all nodes that can take over from it.
+    """Return when a quorum of the nodes agrees on a leader, it knows all nodes that can take over, and none of them lags.
 
     Raises `CommandFailed` if a node has ended, or after START_SECONDS_MAX.
     """
@@ -154,7 +154,10 @@ def _wait_for_leader(cluster: LocalCluster) -> None:
     addresses = [plan.listen for plan in cluster.plans]
 
     def is_ready() -> bool:
-        leader = asyncio.run(ask_cluster(addresses, (), None, timeout_s=1.0)).elected
+        report = asyncio.run(ask_cluster(addresses, (), None, timeout_s=1.0))
+        if any(status.lag for status in report.answered):
+            return False
+        leader = report.elected
         # A Raft cluster has its members in the log.  With a shared database, the leader knows only the nodes that have connected to
         # it.
         return leader is not None and (not cluster.engine or len(leader.members) >= len(cluster.plans))

@@ -146,7 +146,7 @@ spec:
       {{- if $engine }}
       # A standby is ready, too: it tells clients where the owner is.
       {{- else }}
-      # /readyz fails if the node cannot vote, knows no leader, or lags behind.  Clients then use the others.
+      # /readyz fails if the node cannot vote, knows no leader, or lags behind.  Clients then use the others, and an update waits.
       {{- end }}
       readinessProbe:
         httpGet: { path: /readyz, port: http, scheme: {{ ternary "HTTPS" "HTTP" (eq $tls "true") }} }
