@@ -136,7 +136,8 @@ groups:
         annotations:
           summary: >-
             {{ $value }} messages of the topic {{ $labels.topic }} were deleted before the consumer group {{ $labels.group }} had
-            processed them: check its consumer, and the limits of the topic
+            processed them: check its consumer, and the limits of the topic. If nobody reads as this group any more, remove it with
+            `coord topic forget TOPIC GROUP`
 
       - alert: CoordPublishedOnceFull
         expr: max by (namespace, job) (coord_resources{kind="once"}) > 3200000

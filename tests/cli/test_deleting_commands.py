@@ -20,6 +20,7 @@ def secured(tmp_path_factory):
     ("token", "command", "code", "said"),
     [
         ("shop", "topic delete /shop/typo", Exit.OK, "there is no topic /shop/typo"),
+        ("shop", "topic forget /shop/typo group", Exit.NOT_FOUND, "there is no topic /shop/typo"),
         ("shop", "locks forget /shop/typo", Exit.NOT_FOUND, "/shop/typo is not recorded as done"),
         ("shop", "parking drop /shop/lot key typo", Exit.NOT_FOUND, "has no piece typo"),
         ("shop", "parking call-next /shop/lot typo", Exit.NOT_FOUND, "nothing to skip"),
@@ -54,3 +55,25 @@ def test_refused_topic_delete_names_the_role_for_deleting(secured, token):
     done = run_here("--url", secured.url(token), "topic", "delete", "/shop/typo", code=Exit.AUTH)
     assert "TopicInfo" not in done.stderr
     assert "no topic" not in done.stderr
+
+
+@pytest.mark.parametrize("token", ["monitor", "read", "mail"])
+def test_refused_topic_forget_names_the_role_for_forgetting(secured, token):
+    done = run_here("--url", secured.url(token), "topic", "forget", "/shop/typo", "group", code=Exit.AUTH)
+    assert "TopicInfo" not in done.stderr
+
+
+@pytest.mark.parametrize("output", ["table", "json"])
+def test_topic_forget_removes_only_its_group_and_only_without_a_consumer(secured, output):
+    topic = secured.owner.topic(f"/shop/{output}")
+    topic.publish(b"stays")
+    for group in ("billing", "biling"):
+        topic.seek(group, 0)
+    words = ("--url", secured.url("shop", "/shop"), "-o", output, "topic", "forget", f"/{output}", "biling")
+    topic.claim("biling")
+    assert "stop this consumer first" in run_here(*words, code=Exit.CONFLICT).stderr
+    topic.release("biling")
+    done = run_here(*words)
+    assert (done.stdout, done.stderr) == ("", f"removed the group biling from /{output}\n")
+    assert [(group.name, group.lag) for group in topic.info().groups] == [("billing", 1)]
+    assert "has no group biling" in run_here(*words, code=Exit.NOT_FOUND).stderr

@@ -71,7 +71,7 @@ OTHERS = {
     *("parking call-next", "parking drop", "recover", "server", "sessions kill", "status", "tls client", "tls init", "tls node"),
     *("init", "install", "tls ca", "url"),
     *("access add", "access import", "access ls", "access revoke", "tokens add", "tokens ls", "tokens revoke"),
-    *("topic create", "topic delete", "topic publish", "topic seek", "topic subscribe"),
+    *("topic create", "topic delete", "topic forget", "topic publish", "topic seek", "topic subscribe"),
 }
 
 

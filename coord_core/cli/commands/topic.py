@@ -207,8 +207,9 @@ def lag(settings: Settings, name: str) -> None:
 def seek(settings: Settings, name: str, group: str, to: "From") -> None:
     """Set the position of the consumer group GROUP in the topic NAME.
 
-    TO is an offset, `earliest`, `latest`, a time (2026-01-31T12:00) or an age (2h).  The group continues there.  If there is
-    no such group, the command creates it.
+    TO is an offset, `earliest`, `latest`, a time (2026-01-31T12:00) or an age (2h).  The group continues there.  A time or an
+    age starts up to a second early, and earlier still after an outage.  If there is no such group, the command creates it;
+    `coord topic forget` removes it.
 
     Exit code 6: the group has a consumer; stop it first.
     """
@@ -218,6 +219,40 @@ def seek(settings: Settings, name: str, group: str, to: "From") -> None:
     except NotHolder as error:
         raise CommandFailed(Exit.CONFLICT, f"{error}; stop this consumer first") from None
     settings.note(f"{group} continues at offset {offset}")
+
+
+@topic.command(epilog="Example:  coord topic forget /orders billing")
+@click.argument("name", type=TOPIC)
+@click.argument("group")
+@pass_settings
+def forget(settings: Settings, name: str, group: str) -> None:
+    """Remove the consumer group GROUP from the topic NAME.
+
+    Use it for a group that nobody reads any more, or that has a mistyped name.  The messages stay.  If a consumer uses the name
+    again, it starts a new group.
+
+    Exit code 5: there is no such topic or group.  Exit code 6: the group has a consumer; stop it first.
+    """
+    client = client_of(settings)
+    handle = client.topic(name)
+
+    async def work() -> None:
+        # The result of the removal does not say whether the group existed.
+        info = None
+        with suppress(PermissionDenied):  # let the removal fail instead, because its error names the right role
+            info = await handle.info()
+        await handle.forget_group(group)
+        if info is None:
+            raise CommandFailed(Exit.NOT_FOUND, f"there is no topic {name}; `coord topic ls` lists all topics")
+        if group not in (each.name for each in info.groups):
+            advice = f"`{command_line('coord topic lag', name)}` lists its groups"
+            raise CommandFailed(Exit.NOT_FOUND, f"the topic {name} has no group {group}; {advice}")
+
+    try:
+        run(client, work())
+    except NotHolder as error:
+        raise CommandFailed(Exit.CONFLICT, f"{error}; stop this consumer first") from None
+    settings.note(f"removed the group {group} from {name}")
 
 
 # --- messages --------------------------------------------------------------------------------------------------------------------
