@@ -3,10 +3,13 @@
 import gc
 import itertools
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any
+
+import pytest
 
 
 class TimeLimitExceeded(Exception):
@@ -56,3 +59,36 @@ def interrupt_everywhere(manager: Callable[[], Any], enter: Callable[[Any], None
         else:
             assert moment > 20
             return
+
+
+def interrupt_wait(client, call, turns):
+    """Interrupt a blocking call while it waits, after so many turns of the client's loop.
+
+    The loop then stands still until the client's next call waits, as if the caller were much faster than the loop.
+    """
+    thread = client._client._runner.thread()
+    loop, new_lock = thread._loop, thread._lock_factory
+    may_start, stands_still, may_continue = threading.Event(), threading.Event(), threading.Event()
+
+    def stand_still(turns_left):
+        if turns_left:
+            loop.call_soon(stand_still, turns_left - 1)
+            return
+        stands_still.set()
+        may_continue.wait(60)
+
+    def interrupt():
+        loop.call_soon_threadsafe(stand_still, turns)
+        may_start.set()
+        assert stands_still.wait(60)
+        raise TimeLimitExceeded
+
+    def lock_of_next_call():
+        thread._lock_factory, lock = new_lock, new_lock()
+        return SimpleNamespace(acquire=lambda: (may_continue.set(), lock.acquire()), release=lock.release)
+
+    loop.call_soon_threadsafe(may_start.wait, 60)
+    thread._lock_factory = lambda: SimpleNamespace(acquire=interrupt, release=lambda: None)
+    with pytest.raises(TimeLimitExceeded):
+        call()
+    thread._lock_factory = lock_of_next_call

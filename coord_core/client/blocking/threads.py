@@ -98,6 +98,9 @@ class _BlockingCall:
 
     def abandon(self) -> None:
         """Handle a caller that has stopped waiting, maybe before `start` has run."""
+        if self._task is not None and self._task.done():
+            # Do not wait for the task's callback: `undo` must start before the caller's next call.
+            self._on_task_done(self._task)
         self._abandoned = True
         self._waiting.discard(self)
         if self._finish_anyway:
@@ -107,6 +110,8 @@ class _BlockingCall:
         self._undo_result()
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        if self._task is None:  # `abandon` has taken the outcome
+            return
         self._task = None
         self._waiting.discard(self)
         if task.cancelled():

@@ -49,7 +49,7 @@ class Watch(Generic[T]):
     def __next__(self) -> T:
         record_iteration()
         try:
-            return self._client.run(self._inner.__anext__)
+            return self._client.run(self._next_change, self._requeue_change)[0]
         except (StopAsyncIteration, SessionClosed):  # `SessionClosed` is raised if the client's thread has already stopped
             raise StopIteration from None
 
@@ -79,3 +79,10 @@ class Watch(Generic[T]):
     @always_released
     def __exit__(self, *exception: object, hold: Hold) -> None:
         self._client.end(lambda: hold.end(self._inner.aclose))
+
+    async def _next_change(self) -> tuple[T]:
+        """Return a tuple, because a change can be None, and the bridge does not undo that result."""
+        return (await self._inner.__anext__(),)
+
+    async def _requeue_change(self, found: tuple[T]) -> None:
+        self._inner._pending_changes.appendleft(found[0])
