@@ -95,8 +95,10 @@ class Subscription(Iterator[M], Generic[M]):
         Works also with `commit=False`. Does nothing without a group.
 
         Raises:
-            NotHolder, NotFound: Another process is the group's consumer now, or the topic is
-                gone. Iteration continues when this one becomes the consumer again.
+            NotHolder, NotFound: Messages that were returned cannot be committed, because this
+                process has lost the group, or the topic was deleted. Raised once, and not if
+                they were read again. Iteration continues when this one becomes the consumer
+                again.
             CoordError: As every call does.
         """
         self._client.run(self._inner.commit)

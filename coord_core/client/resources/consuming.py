@@ -17,6 +17,7 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
+from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
@@ -26,7 +27,7 @@ from coord_core.client.resources.consumer_group import Position, Sharing
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.listeners import is_inside
 from coord_core.client.resources.retries import Retries
-from coord_core.client.resources.topic_data import From, parse_start
+from coord_core.client.resources.topic_data import From, parse_start, time_of
 from coord_core.client.runtime.nested_calls import Blocked
 from coord_core.client.session.subscriptions import StateDelivered
 from coord_core.client.tricks.with_statement import INTERRUPTIONS
@@ -44,7 +45,7 @@ from coord_core.errors import (
 )
 from coord_core.protocol.topics import LATEST, MessagePublished, TopicDeleted, TopicRecord
 from coord_core.protocol.unions import Answer, Record
-from coord_core.types import AttachmentId
+from coord_core.types import AttachmentId, TopicNumber
 
 if TYPE_CHECKING:
     from coord_core.client.runtime.driver import Driver
@@ -68,6 +69,9 @@ INTERRUPTED_CLOSE_TIMEOUT_S = 0.5
 
 #: How long closing waits for a listener to finish its message.
 LISTENER_TIMEOUT_S = 2.0
+
+#: How many ranges of missed messages a consumer remembers, so that it does not count them again.
+GAPS_MAX = 100
 
 
 class Fetched(NamedTuple, Generic[M]):
@@ -97,7 +101,7 @@ class Source(Protocol[M]):
     def driver(self) -> "Driver": ...
 
     async def locate(self, start: int, ago_ms: int | None) -> Position:
-        """Return the position at which a fetch would start now."""
+        """Return the position that an offset or an age stands for now."""
 
     async def claim(self, origin: Position) -> Position | None:
         """Become the group's consumer; return its position, which the cluster has stored. None: another process is the consumer.
@@ -143,6 +147,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     def __init__(self, source: Source[M], from_: "From", *, commit: bool) -> None:
         self._source = source
+        self._from = from_
+        # While `_ago_ms` is not None, the start is a time whose offset is not known yet: see `_locate_start`.
         self._start, self._ago_ms = parse_start(from_)
         self._is_from_latest = self._start == LATEST
         self._is_group = source.is_group
@@ -160,6 +166,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._processed_offset: int | None = None
         self.missed = 0
         self._missed_uncommitted = 0
+        # The offsets of this topic that `missed` has counted.  A group's consumer meets them again if it loses the group.
+        self._gaps: deque[range] = deque(maxlen=GAPS_MAX)
         # When to commit next while fetched messages are left, by the loop's clock.
         self._commit_at_s = 0.0
         # This lock serializes the fetches of tasks and threads that share the subscription. Otherwise each would get all messages.
@@ -168,8 +176,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._step: asyncio.Task[Feed | None] | None = None
         # The message that was returned to the caller and is not processed yet.
         self._current_message: tuple[int, M] | None = None
-        # Whether the group was lost while the caller had that message, so that it cannot be committed.
-        self._is_message_stale = False
+        # The position after the messages that were returned and not committed when the group was lost.  None: there are none, they
+        # were read again, or `commit` has reported them.
+        self._lost: Position | None = None
         self._pause_s = POLL_S_MIN
         #: The subscription to new messages. It is None until the end of the topic is reached, and again after the session is lost.
         self._feed: Feed | None = None
@@ -296,7 +305,6 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if not self._closed:
             self._source.driver().check_loop()
         self.worked_off()
-        self._is_message_stale = False
         if self._feed is not None:
             self._feed.end_processing()
         await self._yield_to_loop()
@@ -327,9 +335,16 @@ class Consumer(AsyncIterator[M], Generic[M]):
         """Mark the last message as processed, without asking for the next one."""
         if self._current_message is not None:
             self._processed_offset, self._current_message = self._current_message[0] + 1, None
+            if self._commits or self._covers_lost_messages(self._processed_offset):
+                self._lost = None
             if self._feed is not None:
                 self._feed.end_processing()
             self._acknowledge_notifications()
+
+    def _covers_lost_messages(self, offset: int) -> bool:
+        if self._lost is None or self._lost.number != self._number:
+            return False
+        return offset >= self._lost.offset
 
     @property
     def _blocked_subscriptions(self) -> Blocked:
@@ -347,18 +362,29 @@ class Consumer(AsyncIterator[M], Generic[M]):
         Works also with `commit=False`. Does nothing without a group.
 
         Raises:
-            NotHolder, NotFound: Another process is the group's consumer now, or the topic is
-                gone. Iteration continues when this one becomes the consumer again.
+            NotHolder, NotFound: Messages that were returned cannot be committed, because this
+                process has lost the group, or the topic was deleted. Raised once, and not if
+                they were read again. Iteration continues when this one becomes the consumer
+                again.
             CoordError: As every call does.
         """
-        if self._is_message_stale:
-            raise NotHolder(f"the message was not committed: this process is no longer the consumer of {self._source.full_path}")
         self.worked_off()
         try:
             await self._commit_offset(by_hand=self._is_group)
         except (NotHolder, NotFound):
             self._lose_consumer_role()
+            self._lost = None
             raise
+        self._report_lost_messages()
+
+    def _report_lost_messages(self) -> None:
+        lost, self._lost = self._lost, None
+        if lost is None:
+            return
+        path = self._source.full_path
+        if lost.number != self._number:
+            raise NotFound(f"messages were not committed: {path} was deleted after they were read")
+        raise NotHolder(f"messages were not committed, and can come again: this process was no longer the consumer of {path}")
 
     def is_consumer_locally(self) -> bool:
         """Return whether this process is the group's consumer, as far as it knows.
@@ -382,12 +408,17 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if self._step is not None:
             self._source.driver().check_loop()
             await self._finish_step()
+        self._check_consumer_role()
         # A second claim would go back to the committed offset, and repeat messages.
         if not self.is_consumer_locally() and await self._is_group_acquisition_refused():
             return
         if self._feed is not None and self._feed.ended is None:
             self._source.driver().check_loop()
             return
+        if not self._closed:
+            self._unsubscribe()  # a feed may be left from a lost session
+        if self._ago_ms is not None:
+            await self._move_to_start()
         if self._is_from_latest and not self._is_group and self._feed is None:
             self._feed = await self._subscribe(self._source.kind)  # unlike `_message_feed`, this raises `LimitExceeded`
             await self._receive_notification(self._feed)
@@ -473,7 +504,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if not self._has_moving_start:
             return
         try:
-            position = await self._source.locate(self._start, self._ago_ms)
+            await self._move_to_start()
         except SessionClosed:
             return
         except CoordError as error:  # reading waits for the end of an outage, and raises other errors
@@ -482,9 +513,16 @@ class Consumer(AsyncIterator[M], Generic[M]):
                 "because it could not get the topic's position: %s",
                 *(self._source.full_path, error.message),
             )
-            return
+
+    async def _move_to_start(self) -> None:
+        position = await self._locate_start()
         if self._has_moving_start:  # another task may have started to read meanwhile
             self._number, self._start, self._ago_ms = *position, None
+
+    async def _locate_start(self) -> Position:
+        if isinstance(self._from, timedelta):
+            self._from = time_of(self._from)  # a retry must not start later
+        return await self._source.locate(*parse_start(self._from))
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         left = INTERRUPTED_CLOSE_TIMEOUT_S if isinstance(error, INTERRUPTIONS) else None
@@ -528,6 +566,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
         """Claim the group, commit or fetch.  If a notification is needed next, return its feed."""
         if not self._is_consumer:
             return await self._try_to_become_consumer()
+        if self._ago_ms is not None:
+            await self._move_to_start()
+            return None
         if self._needs_commit:
             # Do nothing after the commit: `wait_message` may have returned another message meanwhile.
             await self._commit_offset()
@@ -566,15 +607,22 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     def _lose_consumer_role(self) -> None:
         """Stop being the consumer: the group may have another one, which gets the uncommitted messages, or its topic is deleted."""
-        self._is_consumer = not self._is_group
-        self._processed_offset, self._missed_uncommitted = None, 0
         if self._is_group:
-            self._buffer.clear()
-            if self._current_message is not None:
-                self._current_message = None
-                self._is_message_stale = True
+            self._drop_claim()
             self._cancel_step()  # its fetch would fill the buffer again
         self._unsubscribe()
+
+    def _drop_claim(self) -> None:
+        """Forget all that was read as the group's consumer.  The next claim may find another position, or another topic."""
+        returned = self._processed_offset
+        if self._current_message is not None:
+            returned = self._current_message[0] + 1
+        if self._lost is None and returned is not None:
+            self._lost = Position(TopicNumber(self._number), returned)
+        self._is_consumer = False
+        self._current_message = self._processed_offset = None
+        self._missed_uncommitted = 0
+        self._buffer.clear()
 
     async def _try_to_become_consumer(self) -> Feed | None:
         """Become the group's consumer, or return the feed that reports when that may be possible."""
@@ -604,7 +652,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         If there is no topic yet, there is no consumer either.
         """
         if self._origin is None:
-            self._origin = await self._source.locate(self._start, self._ago_ms)
+            self._origin = await self._locate_start()
         async with self._source.sharing.turn:
             return await self._acquire_group(self._origin)
 
@@ -625,6 +673,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
             self._vacancies.close()
         self._source.sharing.consumers.add(self)
         self._is_consumer, self._claimed_by = True, self._source.driver().session.attachment_id
+        if position.number != self._number:
+            self._gaps.clear()
         self._number, self._start, self._ago_ms = *position, None
         self._commit_at_s = asyncio.get_running_loop().time() + COMMIT_INTERVAL_S
         self._end = None
@@ -638,9 +688,12 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     async def _commit_offset(self, *, by_hand: bool = False) -> None:
         done = self._processed_offset
-        if (self._commits or by_hand) and done is not None:
-            await self._source.commit(done, self._missed_uncommitted)
-            self._missed_uncommitted = 0
+        if done is None or not (self._commits or by_hand):
+            return
+        # The cluster itself counts the deleted messages after the committed offset.
+        missed_later = sum(len(gap) for gap in self._gaps if gap.start >= done)
+        await self._source.commit(done, max(0, self._missed_uncommitted - missed_later))
+        self._missed_uncommitted = missed_later
         if self._processed_offset == done:  # the caller may have processed more messages meanwhile
             self._processed_offset = None
 
@@ -661,17 +714,23 @@ class Consumer(AsyncIterator[M], Generic[M]):
             return True
         self._number = fetched.number
         if fetched.missed:
-            self._record_missed(fetched.missed)
+            self._record_missed(range(self._start, self._start + fetched.missed))
         self._start, self._ago_ms = fetched.next, None
         self._end = fetched.end if self._end is None else max(self._end, fetched.end)
         self._buffer += fetched.messages
         self._pause_s = POLL_S_MIN if self._buffer else self._pause_s
         return bool(self._buffer)
 
-    def _record_missed(self, count: int) -> None:
+    def _record_missed(self, gap: range) -> None:
+        count = len(gap)
+        while self._gaps and self._gaps[-1].stop > gap.start:
+            counted = self._gaps.pop()
+            count -= counted.stop - max(counted.start, gap.start)
+        self._gaps.append(gap)
+        self._missed_uncommitted += len(gap)
         self.missed += count
-        self._missed_uncommitted += count
-        logger.warning("%d messages of %s were deleted by its retention before they were read", count, self._source.full_path)
+        if count:
+            logger.warning("%d messages of %s were deleted by its retention before they were read", count, self._source.full_path)
 
     # --- notifications -----------------------------------------------------------------------------------------------------------
 
@@ -717,8 +776,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         """Process a notification about the topic.  This is a separate method for tests."""
         # A topic's number is the revision that created it.  A fetch can find a new topic before the old one's notifications are
         # taken.  Applying these would start the new topic again.
-        is_outdated = item.revision < self._number
-        if is_outdated and not self._is_group:
+        if item.revision < self._number:
             self._notifications.append((0, item))
         elif isinstance(item, StateDelivered):
             number, end = self._source.position(item.state)
@@ -753,10 +811,11 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     def _on_topic_deleted(self) -> None:
         """Reset the position, because the topic was deleted: the next topic at this path is read from its start."""
+        if self._is_group:  # The consumer group was deleted with the topic.
+            self._drop_claim()
         self._start, self._ago_ms, self._number, self._end = 0, None, 0, 0
         self._notifications = deque((0, item) for _, item in self._notifications)
-        if self._is_group:  # The consumer group was deleted with the topic.
-            self._is_consumer, self._processed_offset, self._missed_uncommitted = False, None, 0
+        self._gaps.clear()
 
     def _acknowledge_notifications(self) -> None:
         """Acknowledge notifications whose messages are all processed, so that publishers do not wait longer."""

@@ -56,6 +56,7 @@ from coord_core.errors import CoordError, InvalidRequest, NotFound, SessionClose
 from coord_core.protocol.base import Fence, Owner
 from coord_core.protocol.streams import Announced
 from coord_core.protocol.topics import (
+    EARLIEST,
     FETCH_RECORDS_MAX,
     RETENTION_AGE_MS_DEFAULT,
     RETENTION_BYTES_DEFAULT,
@@ -76,6 +77,7 @@ from coord_core.protocol.topics import (
 )
 from coord_core.protocol.topics import Published as PublishedResult
 from coord_core.protocol.unions import Answer, Operation
+from coord_core.system.clocks import clock_ms
 from coord_core.types import FencingToken, TopicNumber
 
 if TYPE_CHECKING:
@@ -85,6 +87,9 @@ logger = logging.getLogger("coord.client")
 
 #: Number of messages per fetch. It is smaller for a consumer group, whose messages may be redelivered.
 _FETCH_BATCH_SIZE, _GROUP_FETCH_BATCH_SIZE = 1_000, 100
+
+#: Reading from a time starts this much earlier, so that rounding and small differences between clocks skip no message.
+_TIME_MARGIN_MS = 500
 
 
 @released_names("consumer_group driver fetch full_path locate")
@@ -275,7 +280,8 @@ class AsyncDistributedTopic(Handle):
 
         Args:
             from_: Where to start: "earliest", "latest", an offset, a `timedelta` (how long ago)
-                or a `datetime`. With a time, the result may start with some older messages.
+                or a `datetime`. A time starts up to a second early, and earlier still if the
+                cluster has had an outage since. A future time is the same as "latest".
             limit: Number of messages to return at most.
 
         Raises:
@@ -284,15 +290,17 @@ class AsyncDistributedTopic(Handle):
         found: list[TopicMessage] = []
         start, ago_ms = parse_start(from_)
         number, most = None, check_limit("limit", limit)
+        if ago_ms is not None:
+            number, start = await self._locate_time(ago_ms)
         while len(found) < most:
-            fetched = await self._fetch(start, ago_ms, min(most - len(found), FETCH_RECORDS_MAX))
+            fetched = await self._fetch(start, None, min(most - len(found), FETCH_RECORDS_MAX))
             if number not in (None, fetched.topic):
                 break  # The topic was deleted meanwhile.
             number = fetched.topic
             found += messages(fetched)
             if fetched.next >= fetched.end:
                 break
-            start, ago_ms = fetched.next, None
+            start = fetched.next
         return found
 
     def subscribe(self, from_: From = "latest", *, group: str | None = None, commit: bool = True) -> Consumer[TopicMessage]:
@@ -488,9 +496,31 @@ class AsyncDistributedTopic(Handle):
         return Fence(self._client.full_path(path, "fence"), FencingToken(token))
 
     async def _locate(self, start: int, ago_ms: int | None) -> Position:
-        """Return the position at which a fetch starts."""
-        fetched = await self._fetch(start, ago_ms, 1)
+        """Return the position that an offset or an age stands for."""
+        if ago_ms is not None:
+            return await self._locate_time(ago_ms)
+        fetched = await self._fetch(start, None, 1)
         return Position(fetched.topic, fetched.next - len(fetched.records))
+
+    async def _locate_time(self, ago_ms: int) -> Position:
+        """Return the position of the first message that is at most `ago_ms` old at this call, by a binary search.
+
+        A fetch by age would only find the message's block, and would count the age from the arrival of the request.
+        """
+        asked_ms = clock_ms()
+        first = await self._fetch(EARLIEST, None, 1)
+        from_ms = first.time_ms - (clock_ms() - asked_ms) - ago_ms - _TIME_MARGIN_MS
+        low, high = first.earliest, first.end
+        while low < high:
+            middle = (low + high) // 2
+            fetched = await self._fetch(middle, None, 1)
+            if fetched.topic != first.topic:
+                return Position(fetched.topic, 0)  # all messages of the next topic are newer than this call
+            if fetched.records and fetched.records[0].time_ms < from_ms:
+                low = fetched.next
+            else:
+                high = middle
+        return Position(first.topic, low)
 
     def _consumer_group(self, name: str) -> ConsumerGroup:
         """Return the object that operates on a consumer group (for the consumer)."""
@@ -508,6 +538,8 @@ class _TopicSource:
     def __init__(self, topic: AsyncDistributedTopic, group: str | None) -> None:
         self._topic = topic
         self._group = group or ""
+        # The topic of the last claim.  The client's own record of it may be gone, or come from another subscription.
+        self._number = TopicNumber(0)
         self.is_group = group is not None
         self.full_path = topic._full_path
         self.sharing = topic._consumer_group(self._group).sharing
@@ -519,13 +551,16 @@ class _TopicSource:
         return await self._topic._locate(start, ago_ms)
 
     async def claim(self, origin: Position) -> Position | None:
-        return await self._topic._consumer_group(self._group).stand_by(origin)
+        position = await self._topic._consumer_group(self._group).stand_by(origin)
+        if position is not None:
+            self._number = position.number
+        return position
 
     async def release(self) -> None:
         await self._topic.release(self._group)
 
     async def commit(self, offset: int, missed: int) -> None:
-        await self._topic._consumer_group(self._group).commit(offset, missed=missed)
+        await self._topic._consumer_group(self._group).commit(offset, topic=self._number, missed=missed)
 
     async def fetch(self, start: int, ago_ms: int | None) -> Fetched[TopicMessage]:
         fetched = await self._topic._fetch(start, ago_ms, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)

@@ -30,6 +30,9 @@ from coord_core.types import LogIndex
 #: Where to start reading: "earliest", "latest", an offset, an age, or a time.
 From: TypeAlias = str | IntLike | timedelta | datetime
 
+#: A greater age has the same effect, but a `datetime` may not be able to express it.
+_AGE_MAX = timedelta(days=365_000)
+
 
 class Consistency(Enum):
     """When `DistributedTopic.publish` returns.
@@ -184,20 +187,33 @@ def _to_message(given: OutgoingMessage) -> Message:
 
 
 def parse_start(from_: From, field: str = "from_") -> tuple[int, int | None]:
-    """Return where a fetch starts: an offset, or an age in milliseconds. Raises `InvalidRequest`."""
+    """Return where a fetch starts: an offset, or an age in ms, which is negative for a future time.  Raises `InvalidRequest`."""
     match from_:
         case "earliest":
             return EARLIEST, None
         case "latest":
             return LATEST, None
         case datetime():
-            return parse_start(datetime.now(from_.tzinfo) - from_)
+            return parse_start(_age_of(from_))
         case timedelta():
-            return 0, max(0, round(from_ / timedelta(milliseconds=1)))
+            return 0, round(from_ / timedelta(milliseconds=1))
     with contextlib.suppress(InvalidRequest):
         return check_int(field, from_), None
     text = f"the start must be 'earliest', 'latest', an offset, a timedelta or a datetime, not {short_repr(from_)}"
     raise InvalidRequest(text, field=field)
+
+
+def _age_of(moment: datetime) -> timedelta:
+    """Subtract in UTC: within one time zone, Python ignores changes of daylight saving time."""
+    try:
+        return datetime.now(UTC) - moment.astimezone(UTC)
+    except (OverflowError, ValueError):  # near `datetime.min` or `datetime.max`
+        return datetime.now(moment.tzinfo) - moment
+
+
+def time_of(age: timedelta) -> datetime:
+    """Return the time that is `age` ago."""
+    return datetime.now(UTC) - max(-_AGE_MAX, min(age, _AGE_MAX))
 
 
 def messages(fetched: TopicFetched) -> list[TopicMessage]:

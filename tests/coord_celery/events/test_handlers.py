@@ -12,6 +12,7 @@ import sys
 import threading
 from collections import Counter
 from dataclasses import dataclass
+from datetime import timedelta
 
 import pytest
 from celery import Celery
@@ -370,6 +371,21 @@ def test_receiver_runs_each_kind_of_handler(app, topic, kind):
     record(topic, 1)
     TopicReceiver(handlers={"task-failed": kind(received_events.append)}, app=app).capture(limit=1, timeout=60)
     assert [event["uuid"] for event in received_events] == ["1"]
+
+
+def test_receiver_counts_an_age_from_its_first_read(app, topic, monkeypatch):
+    """Otherwise it would skip the events of a pause that is longer than the age."""
+    received_events, starts, read = [], [], type(topic).read
+
+    def read_and_record(handle, from_, limit):
+        starts.append(from_)
+        found = read(handle, from_, limit)
+        record(topic, 1)
+        return found
+
+    monkeypatch.setattr(type(topic), "read", read_and_record)
+    TopicReceiver(handlers={"*": received_events.append}, app=app, start=timedelta()).capture(limit=1, timeout=60)
+    assert (starts, len(received_events)) == ([timedelta(), 0], 1)
 
 
 # --- groups that cannot continue --------------------------------------------------------------------------------------------------

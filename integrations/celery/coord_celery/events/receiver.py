@@ -7,6 +7,7 @@ Programs written for Celery's receiver work with it: a mapping of handlers, `cel
 import logging
 import time
 from collections.abc import Iterator, Mapping
+from datetime import timedelta
 from typing import Any
 
 from celery.events.receiver import EventReceiver
@@ -64,6 +65,8 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
                 # If the topic was deleted and recreated, the old offset is meaningless, so read from the start.
                 self._from, self._number = "earliest" if self._number else self._from, status.number
             messages = topic.read(self._from, _BATCH if limit is None else min(_BATCH, limit - seen))
+            if isinstance(self._from, timedelta):  # an age would stand for a later time at each read
+                self._from = status.end if status else 0
             for message in messages:
                 self._from = message.offset + 1
                 try:
