@@ -113,6 +113,11 @@ class Scene:
         await self.shell.go(self.topic.create, max_records=self.max_records)
         await self.publish()
 
+    async def start_after_outage(self):
+        await self.lose_session()
+        await self.recreate()
+        await self.start()
+
     async def reopen(self):
         with suppress(*((NotHolder, NotFound, LostError, OutcomeUnknown) if self.commits else ())):
             await close(self.shell, self.messages)
@@ -138,7 +143,7 @@ def scene(shell, node, pause):
 
 
 STEPS = {"read": 10, "publish": 4, "commit": 3, "interrupt": 3, "start": 3, "lose_session": 2, "recreate": 2}
-STEPS |= {"take_over": 1, "release": 2, "reopen": 1}
+STEPS |= {"take_over": 1, "release": 2, "reopen": 1, "start_after_outage": 1}
 
 
 @pytest.mark.quick(1, more=7)
