@@ -117,8 +117,11 @@ class SessionView:
         """Show this session from now on."""
         self._session = session
 
-    def _token_refusal(self) -> str:
-        return "" if self._session is None else self._session.token_refusal
+    def _why_refused(self) -> str:
+        return "" if self._session is None else self._session.why_refused
+
+    def _with_refusal(self, message: str) -> str:
+        return message if self._session is None else self._session.with_refusal(message)
 
     def _state_listeners(self) -> tuple[Callable[[SessionState], object], ...]:
         return tuple(self._listeners.values())

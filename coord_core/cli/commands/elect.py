@@ -148,7 +148,7 @@ async def _run_command_as_leader(options: ElectOptions, child: Child, guard: Com
             client, leads, lost, guard, notes, options.kill_after, why_revoked=lambda: lost if candidacy.is_leaving else ""
         )
         code = await run_under_lease(lease, child, environment, signals, options.linger)
-        await _resign(options, candidacy)
+        await _resign(options, client, candidacy)
     return code
 
 
@@ -167,12 +167,12 @@ async def _wait_until_elected(options: ElectOptions, client: "AsyncClient") -> t
         raise CommandFailed(Exit.NOT_ACQUIRED, f"{options.path} is led by {_leader_name(await election.leader())}") from None
 
 
-async def _resign(options: ElectOptions, candidacy: "AsyncCandidacy") -> None:
+async def _resign(options: ElectOptions, client: "AsyncClient", candidacy: "AsyncCandidacy") -> None:
     try:
         async with asyncio.timeout(RESIGN_SECONDS_MAX):
             await candidacy.resign()
     except (CoordError, TimeoutError) as error:
-        why = str(error) or "no answer"
+        why = str(error) or client.session._why_refused() or "no answer"
         options.settings.note(f"coord: could not resign from {options.path} ({why}); the candidacy ends with the session")
 
 

@@ -206,19 +206,17 @@ async def _run_as_member(joining: JoinOptions, child: Child | None = None, guard
             member = await _join_and_announce(joining, client)
             if child is None or guard is None:
                 if joining.rejoin:
-                    await _report_until_gone(joining, member)
+                    await _report_until_gone(joining, client, member)
                     raise CommandFailed(Exit.LEASE_LOST, removal)
                 await member.wait_gone()
-                raise CommandFailed(
-                    Exit.LEASE_LOST,
-                    f"this process is no longer a member of {joining.path}: its session was lost, or an operator removed it",
-                )
+                why = client.session._why_refused() or "its session was lost, or an operator removed it"
+                raise CommandFailed(Exit.LEASE_LOST, f"this process is no longer a member of {joining.path}: {why}")
         environment = {**target.environment(), "COORD_GROUP_NAME": joining.path, "COORD_MEMBER": str(member.member)}
         loss = f"the membership in {joining.path} could not be renewed in time"
         notes = OutageNotes(child.words[0], joining.settings.note)
         lease: CommandLease
         if joining.rejoin:
-            gone = asyncio.create_task(_report_until_gone(joining, member))
+            gone = asyncio.create_task(_report_until_gone(joining, client, member))
             lease = RejoiningLease(client, lambda: not gone.done(), removal, guard, notes, joining.kill_after)
         else:
             lease = CommandLease(client, member.is_member_locally, loss, guard, notes, joining.kill_after)
@@ -234,7 +232,7 @@ async def _join_and_announce(joining: JoinOptions, client: "AsyncClient") -> "As
     return member
 
 
-async def _report_until_gone(joining: JoinOptions, member: "AsyncJoinedMember") -> None:
+async def _report_until_gone(joining: JoinOptions, client: "AsyncClient", member: "AsyncJoinedMember") -> None:
     """Print a line when a member with `rejoin=True` is out of its group, and when it is back."""
     gone = asyncio.create_task(member.wait_gone())
     reported: int | None = member.member
@@ -247,7 +245,8 @@ async def _report_until_gone(joining: JoinOptions, member: "AsyncJoinedMember") 
             continue
         reported = number
         if number is None:
-            joining.settings.note(f"coord: the membership in {joining.path} was lost; joining again")
+            loss = client.session._with_refusal(f"the membership in {joining.path} was lost")
+            joining.settings.note(f"coord: {loss}; joining again")
         else:
             joining.settings.note(f"coord: joined {joining.path} again as member {number}")
 

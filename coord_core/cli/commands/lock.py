@@ -204,7 +204,7 @@ async def _run_under_lock(options: LockOptions, child: Child, guard: CommandGuar
         with signals.ending_this_task():
             grant = await _connect_and_acquire(options, client, handle)
         code = await run_command(grant)
-        await _release(options, handle)
+        await _release(options, client, handle)
     return code
 
 
@@ -296,7 +296,8 @@ async def _connect_and_acquire(options: LockOptions, client: "AsyncClient", hand
     finally:
         explaining.cancel()
     if grant is None and client.session.session_id is None:
-        raise CommandFailed(Exit.UNAVAILABLE, f"lost the connection to the cluster while waiting for {options.path}")
+        why = f"lost the connection to the cluster while waiting for {options.path}"
+        raise CommandFailed(Exit.UNAVAILABLE, client.session._with_refusal(why))
     if grant is None:
         why = f"{options.path} is {await _describe_holder(options, client)}"
         if options.skip_exit_code is None:
@@ -368,7 +369,7 @@ async def _describe_holder(options: LockOptions, client: "AsyncClient") -> str:
             return await _describe_permit_holders(options, client, options.permits)
         state = await client._core.lock_state(options.path, 100)
     except CoordError:
-        return "held by another process"
+        return client.session._with_refusal("held by another process")
     if state.closed is not None:
         return f"closed ({state.closed.reason}) for another {show_duration(max(0, state.closed.left_ms) / 1000)}"
     if state.holder is None:
@@ -400,7 +401,7 @@ def _describe_queue(client: "AsyncClient", waiters: "Sequence[LockParty | Semaph
 # --- while the command runs, and after it ----------------------------------------------------------------------------------------
 
 
-async def _release(options: LockOptions, handle: "Handle") -> None:
+async def _release(options: LockOptions, client: "AsyncClient", handle: "Handle") -> None:
     """Release the lock now; if that fails, it is released with the end of the session."""
     try:
         async with asyncio.timeout(RELEASE_SECONDS_MAX):
@@ -408,6 +409,5 @@ async def _release(options: LockOptions, handle: "Handle") -> None:
     except LockLost as error:
         options.settings.note(f"coord: {error.message}")
     except (CoordError, TimeoutError) as error:
-        options.settings.note(
-            f"coord: {options.path} could not be released ({str(error) or 'no answer'}); it is released when the session ends"
-        )
+        why = str(error) or client.session._why_refused() or "no answer"
+        options.settings.note(f"coord: {options.path} could not be released ({why}); it is released when the session ends")

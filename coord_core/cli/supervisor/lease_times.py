@@ -70,17 +70,20 @@ class OutageNotes:
         self._since: float | None = None
         self._is_reported = False
 
-    def update(self, now: float, *, is_connected: bool, asked_at: float, has_asked: bool) -> None:
-        """Print a line if an outage lasts or has ended.  `asked_at`: when the command gets SIGTERM.  `has_asked`: it has got it."""
+    def update(self, now: float, *, is_connected: bool, asked_at: float, has_asked: bool, refusal: str = "") -> None:
+        """Print a line if an outage lasts or has ended.
+
+        `asked_at`: when the command gets SIGTERM.  `has_asked`: it has got it.  `refusal`: why the nodes refuse the client.
+        """
         if not is_connected:
-            self._report_ongoing_outage(now, asked_at, has_asked=has_asked)
+            self._report_ongoing_outage(now, asked_at, refusal, has_asked=has_asked)
         elif self._since is not None:
             if self._is_reported:
                 goes_on = "has already got SIGTERM" if has_asked else "goes on"
                 self._note(f"coord: connected again after {show_duration(now - self._since)}: {self._command} {goes_on}")
             self._since, self._is_reported = None, False
 
-    def _report_ongoing_outage(self, now: float, asked_at: float, *, has_asked: bool) -> None:
+    def _report_ongoing_outage(self, now: float, asked_at: float, refusal: str, *, has_asked: bool) -> None:
         if self._since is None:
             self._since = now
         # With a short TTL, the outage must be reported sooner.
@@ -88,4 +91,8 @@ class OutageNotes:
         if not self._is_reported and not has_asked and now - self._since >= silent:
             self._is_reported = True
             left = show_duration(max(0.0, asked_at - now))
-            self._note(f"coord: no leader answers: {self._command} goes on, and gets SIGTERM in {left} if none answers until then")
+            goes_on = f"{self._command} goes on, and gets SIGTERM in {left}"
+            if refusal:
+                self._note(f"coord: {refusal}.  {goes_on} if the leader still refuses it then")
+            else:
+                self._note(f"coord: no leader answers: {goes_on} if none answers until then")

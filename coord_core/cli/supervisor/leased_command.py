@@ -235,6 +235,7 @@ class CommandLease:
                 is_connected=self._session.state is self._connected,
                 asked_at=kill_at - self._times.kill_after,
                 has_asked=self.guard.act is not Act.NOTHING,
+                refusal=self._session._why_refused(),
             )
 
     def check(self) -> None:
@@ -255,8 +256,7 @@ class CommandLease:
             return f"an operator has ended session {details['session']}"
         if "session" in details and "by" not in details:  # the cluster reported the loss before the lease ended
             return f"session {details['session']} was ended, for example by `coord sessions kill --force`"
-        refusal = self._session._token_refusal()
-        return self._revoked or (f"{self.loss} ({refusal})" if refusal else self.loss)
+        return self._revoked or self._session._with_refusal(self.loss)
 
 
 class RejoiningLease(CommandLease):

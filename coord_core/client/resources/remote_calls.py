@@ -217,9 +217,9 @@ class AsyncScheduledWork:
                 advice = f"{self._name} is not due yet; cancel() it before you schedule it again"
                 raise NotFound(f"{error.message}.  {advice}", **error.details) from None
             raise OutcomeUnknown(
-                f"{self._name} may or may not have run: {self.path} has no result of work {self.work} for this caller.  The group's "
-                "last member has left, the group has dropped an old result, this client has lost its session, or another call of "
-                "result() waits for it",
+                f"{self._name} may or may not have run: {self.path} has no result of work {self.work} for this caller.  The "
+                "group's last member has left, the group has dropped an old result, this client has lost its session, or another "
+                "call of result() waits for it",
                 **error.details,
             ) from None
         self._is_settled = True

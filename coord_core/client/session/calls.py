@@ -344,22 +344,20 @@ class Calls:
         """End a call that was cancelled or has timed out."""
         if request.urgent:
             # A release is never withdrawn: the client keeps sending it until it reaches the cluster.
-            why = f" (last error: {request.last_error})" if request.last_error else ""
-            self._complete_request(
-                request, OutcomeUnknown(f"the release was not confirmed in time; the client keeps sending it{why}")
-            )
+            what = "the release was not confirmed in time; the client keeps sending it"
+            self._complete_request(request, OutcomeUnknown(_last_refusal(request, self._link).explain(what)))
         elif not request.sends:
             self._remove_from_queue(request)
             self._complete_request(request, self._outcome_if_never_sent(request, reason))
             self._start_next_in_order(request)
         elif type(request.body) is WorkSubmit and request.body.delay_ms is not None:
             # A `Cancel` does not end a remote call that is scheduled already: see `_cancel_scheduled`.
-            self._complete_request(request, _outcome_if_unanswered(request, reason, self._link.last_error))
+            self._complete_request(request, _outcome_if_unanswered(request, reason, self._link))
         elif request.kind is Kind.CALL:
-            self._withdraw_request(request, _outcome_if_unanswered(request, reason, self._link.last_error))
+            self._withdraw_request(request, _outcome_if_unanswered(request, reason, self._link))
         else:
             self._unnumbered_sent.pop(request.call, None)
-            self._complete_request(request, _outcome_if_unanswered(request, reason, self._link.last_error))
+            self._complete_request(request, _outcome_if_unanswered(request, reason, self._link))
             self._start_next_in_order(request)
             request.order = None  # A late response must not start another call with the same `order` key.
 
@@ -429,15 +427,19 @@ def _request_number(request: Request) -> int:
     return request.number
 
 
-def _outcome_if_unanswered(request: Request, reason: str, last_error: LastConnectError) -> Outcome:
+def _last_refusal(request: Request, link: LeaderLink) -> LastConnectError:
+    """Return why a request that was sent has no answer.  An error from before the present connection does not explain that."""
+    refusal = "" if link.phase is READY else link.refusal
+    return LastConnectError(refusal or request.last_error)
+
+
+def _outcome_if_unanswered(request: Request, reason: str, link: LeaderLink) -> Outcome:
     # A barrier wait cannot be reported as not granted: it may have passed the barrier, which cannot be undone.
     if isinstance(request.body, Waiting) and not isinstance(request.body, BarrierWait):
         return NotGranted(reason)
+    known = link.last_error if link.last_error.by_cluster else _last_refusal(request, link)
     if request.kind is Kind.ASK:
-        # An error from before this connection does not explain the timeout, so leave it out.
-        what = "the cluster did not answer in time"
-        return Unavailable(last_error.explain(what) if last_error.by_cluster else what, reason=reason)
-    known = last_error if last_error.by_cluster else LastConnectError(request.last_error)
+        return Unavailable(known.explain("the cluster did not answer in time"), reason=reason)
     what = "the request was sent, but not answered in time; it may or may not have been applied"
     return OutcomeUnknown(known.explain(what), reason=reason)
 

@@ -78,6 +78,8 @@ class LastConnectError:
     by_token: bool = False
     #: The nodes answer, and report why the cluster does not serve clients.  Then `text` is that reason.
     by_cluster: bool = False
+    #: The address of the leader, or of a full node, that has refused the client.  Failures at other nodes do not replace the error.
+    refused_at: str = ""
 
     def explain(self, what: str) -> str:
         """Return `what` with the reason."""
@@ -146,6 +148,8 @@ class LeaderLink:
         self.knows_revocations = False
         # Whether the node runs the first release.
         self._is_first_release = False
+        # The last leader that a node has named; empty if there is none, or if it has said that it does not lead.
+        self._leader = ""
         #: Why the last node was left, or why the cluster does not serve clients.
         self.last_error = LastConnectError()
         # Number of failed connections since a node last reported whether the cluster serves clients.
@@ -200,12 +204,15 @@ class LeaderLink:
         """Leave a node that does not lead.  Connect to the leader that it names if the hint is usable, else to the next node."""
         left = self.address
         self.leave()
-        if leader != left and self.route.trusts(leader, now_ms):
+        leader = "" if leader == left else leader
+        self._learn_leader(leader)
+        if self.route.trusts(leader, now_ms):
             self._dial_after_delay(*self.route.follow(leader), now_ms)
-        else:
-            if not self.last_error.by_cluster:
-                self.last_error = LastConnectError(f"{left}: the node does not lead and knows no leader")
-            self.try_next(now_ms, has_session=has_session)
+            return
+        # If the node names a leader, that one has just failed, and the last error says how.
+        if not leader and not self.last_error.by_cluster and not self._is_refused_elsewhere():
+            self.last_error = LastConnectError(f"{left}: the node does not lead and knows no leader")
+        self.try_next(now_ms, has_session=has_session)
 
     def dial(self, now_ms: int) -> None:
         self.phase, self.until_ms = Phase.DIALING, now_ms + self.route.answer_ms_max()
@@ -255,13 +262,37 @@ class LeaderLink:
         # An error that a node has reported is more useful than this connection failure, so keep the reported error. An outage error
         # is kept until all nodes have failed. An access token error is kept until a node accepts the token.
         is_known = self.last_error.by_token or (self.last_error.by_cluster and self._failed_since < len(self.route.addresses))
-        if not is_known:
+        if not is_known and not self._is_refused_elsewhere():
             self.last_error = LastConnectError(f"{shown_address(self.address)}: {reason}", by_certificate)
         silent_ms = 0
         if is_silent:
             silent_ms = self._config.silence_ms_max if self.phase is READY else self.route.answer_ms_max()
             self.route.silences += self.phase is not READY
         self.route.failed(self.address, now_ms, silent_ms)
+
+    def record_refusal(self, reason: str) -> None:
+        """Record why the leader, or a full node, does not serve this client.  The reason stays while other nodes are tried."""
+        self.last_error = LastConnectError(f"{shown_address(self.address)}: {reason}", refused_at=self.address)
+
+    def served(self) -> None:
+        """The leader has opened or renewed the session."""
+        self.route.arrived()
+        if self.last_error.refused_at:
+            self.last_error = LastConnectError()
+
+    @property
+    def refusal(self) -> str:
+        """Why the nodes refuse this client, such as an expired access token or a full leader; empty if they do not."""
+        return self.last_error.text if self.last_error.by_token or self.last_error.refused_at else ""
+
+    def _learn_leader(self, leader: str) -> None:
+        """Store the leader that the current node names.  A follower that knows none may only be cut off from it."""
+        if leader or self.address == self._leader:
+            self._leader = leader
+
+    def _is_refused_elsewhere(self) -> bool:
+        """Return whether another node's refusal says more than a failure of the current node, which does not lead."""
+        return self.last_error.refused_at not in ("", self.address) and self.address != self._leader
 
     def _dial_after_delay(self, address: str, delay_ms: int, now_ms: int, outage_delay_ms: int = 0) -> None:
         self.address = address
@@ -305,9 +336,10 @@ class LeaderLink:
         is_leader_busy = is_redirect and self.searched_ms(now_ms) >= _LONG_OUTAGE_MS
         if not is_leader_busy:
             self._failed_handshakes = 0
-        self._accepted = self.token
-        if self.last_error.by_token:
+        self._learn_leader(self.address if leads(welcome, self.address) else welcome.leader)
+        if self._is_refusal_over():
             self.last_error = LastConnectError()
+        self._accepted = self.token
         self.set_outage_reason(welcome.stopped_by)
         self.cluster_id = welcome.cluster_id
         self.known = TABLE.known_at(max(welcome.machine_version, FIRST))
@@ -319,6 +351,16 @@ class LeaderLink:
         self.phase = Phase.READY
         self._search_began_ms = None
         return True
+
+    def _is_refusal_over(self) -> bool:
+        """Return whether the current node's Welcome outdates the last refusal.  A full leader welcomes clients, too."""
+        if self.last_error.by_token:
+            return self.token != self._accepted or not self._is_refused_elsewhere()
+        if not self.last_error.refused_at:
+            return False
+        if self.last_error.refused_at == self.address:
+            return self.address != self._leader
+        return self.address == self._leader
 
     def readable(self, body: Command | Query) -> Any:
         """Return a command or query of which the nodes know only a part: without newer fields that have their defaults.
@@ -345,7 +387,10 @@ class LeaderLink:
         what = "belongs to another cluster" if is_foreign else refused.code
         self.record_failure(f"{what}: {refused.message}", now_ms, is_silent=False)
         if refused.code == "AuthenticationFailed":
-            self.last_error = LastConnectError(self._token_refusal_text(refused), by_token=True)
+            refused_at = self.address if self.address == self._leader else ""
+            self.last_error = LastConnectError(self._token_refusal_text(refused), by_token=True, refused_at=refused_at)
+        elif self._is_main_cause(refused):
+            self.record_refusal(f"{what}: {refused.message}")
         if refused.code not in _PERMANENT_REFUSALS:
             return False
         self.route.refusals.add(self.address)
@@ -353,6 +398,17 @@ class LeaderLink:
             return True
         # A refusal from another cluster's node is not final: our cluster may only be without a leader for a moment.
         return self.route.exhausted() and not is_foreign
+
+    def _is_main_cause(self, refused: Refused) -> bool:
+        """Return whether the current node's refusal is the reason why this client is not served."""
+        if self.last_error.by_token:
+            return False
+        if self.phase is READY and refused.code == "Unavailable":  # the leader shuts down
+            return False
+        if self.address == self._leader:
+            return True
+        # If all nodes are full, none can name the leader.
+        return refused.code == "Busy" and not self._leader and not self.last_error.by_cluster
 
     def wrong_cluster_advice(self) -> str:
         """Return the end of a `WrongCluster` message.  A restart helps only if the client has learned the cluster's id itself."""

@@ -621,7 +621,7 @@ class ClientSession:
         self._mark_session_alive()
 
     def _mark_session_alive(self) -> None:
-        self._link.route.arrived()
+        self._link.served()
         self._wanted = False
         if self.state is SessionState.SUSPENDED:
             self._set_state(SessionState.CONNECTED)
@@ -630,11 +630,8 @@ class ClientSession:
         code = failed.code
         if code == "NotLeader":
             self._follow_redirect(str(failed.details.get("leader", "")))
-        elif code in _BUSY_CODES:
-            self._back_off(request)
-        elif code == "DiskFull" and _must_retry_on_disk_full(request):
-            request.last_error = failed.message
-            self._back_off(request)
+        elif code in _BUSY_CODES or (code == "DiskFull" and _must_retry_on_disk_full(request)):
+            self._back_off(request, failed)
         elif request.kind is Kind.CALL and request.sends == 1 and failed.details.get("what") == WINDOW_FULL:
             self._calls.requeue_after_window_full(request)
         elif request.kind is Kind.CALL and request.sends > 1 and (code == "DiskFull" or _may_have_been_granted(request, code)):
@@ -654,8 +651,12 @@ class ClientSession:
         else:
             self._calls.answered(request, _error_of(failed))
 
-    def _back_off(self, request: Request) -> None:
+    def _back_off(self, request: Request, failed: Failed) -> None:
         """The cluster is busy: wait, then send the request again."""
+        request.last_error = failed.message
+        is_for_session = request.kind in (Kind.OPEN, Kind.KEEP_ALIVE)
+        if is_for_session and not self._link.last_error.by_cluster:
+            self._link.record_refusal(f"{failed.code}: {failed.message}")
         self._paused_until_ms = self.now_ms + 1 + self._link.route.backoff_ms(self._refused_in_a_row)
         self._refused_in_a_row += 1
         if request.kind is Kind.OPEN:
@@ -709,7 +710,7 @@ class ClientSession:
         self._wanted, self.refusal = False, None
         if self.loss is not None:
             self._calls.shorten_resumed_waits(self.now_ms)
-        self._link.route.arrived()
+        self._link.served()
         self._set_state(SessionState.CONNECTED)
 
     def _set_state(self, state: SessionState) -> None:
@@ -727,12 +728,16 @@ class ClientSession:
         # A client that shares another process's session does not renew the lease, so its own stalls explain nothing.
         stall = "" if self.config.attached else self.stalls.explain(self.ttl_ms, now_ms)
         reason = stall or "the session's lease ended before the cluster answered a keep-alive; what it held is lost"
-        return f"{reason} ({self.token_refusal})" if self.token_refusal else reason
+        return self.with_refusal(reason)
 
     @property
-    def token_refusal(self) -> str:
-        """The nodes' refusal of the access token, if that is why there is no connection; otherwise empty."""
-        return self._link.last_error.text if self._link.last_error.by_token and self._link.phase is not Phase.READY else ""
+    def why_refused(self) -> str:
+        """See `LeaderLink.refusal`."""
+        return self._link.refusal
+
+    def with_refusal(self, message: str) -> str:
+        """Return a message about a failure, with the reason if the nodes refuse this client."""
+        return f"{message} ({self.why_refused})" if self.why_refused else message
 
     def _on_lease_expired(self) -> None:
         self._end_session(SessionExpired(self.why_lease_ended(self.now_ms), by=BY_LEASE), SessionState.LOST, remotely=True)

@@ -41,10 +41,10 @@ class Outage:
         self.lines: list[str] = []
         self._notes = OutageNotes("./job", self.lines.append)
 
-    def update(self, now: float, *, is_connected: bool = False, asked_at: float = 10.0) -> list[str]:
+    def update(self, now: float, *, is_connected: bool = False, asked_at: float = 10.0, refusal: str = "") -> list[str]:
         """Return the lines that are printed at time `now`."""
         self.lines.clear()
-        self._notes.update(now, is_connected=is_connected, asked_at=asked_at, has_asked=now >= asked_at)
+        self._notes.update(now, is_connected=is_connected, asked_at=asked_at, has_asked=now >= asked_at, refusal=refusal)
         return list(self.lines)
 
 
@@ -56,6 +56,14 @@ def test_start_and_end_of_an_outage_are_each_reported_once() -> None:
     assert outage.update(4) == []
     assert outage.update(8, is_connected=True, asked_at=20) == ["coord: connected again after 7 s: ./job goes on"]
     assert outage.update(9, is_connected=True, asked_at=21) == []
+
+
+def test_refusal_is_reported_instead_of_a_missing_leader() -> None:
+    outage = Outage()
+    outage.update(1, refusal="the token has expired")
+    assert outage.update(3, refusal="the token has expired") == [
+        "coord: the token has expired.  ./job goes on, and gets SIGTERM in 7 s if the leader still refuses it then"
+    ]
 
 
 def test_short_outage_during_a_leader_change_is_not_reported() -> None:
@@ -83,7 +91,7 @@ class FakeLease:
     """A session of 15 s whose lease ends at 100, and the guard of its command."""
 
     def __init__(self) -> None:
-        self.session = SimpleNamespace(ttl=15.0, lease_deadline=100.0, state=SessionState.CONNECTED, loss=None, _token_refusal=str)
+        self.session = SimpleNamespace(ttl=15.0, lease_deadline=100.0, state=SessionState.CONNECTED, loss=None, _why_refused=str)
         self.act = Act.NOTHING
         self.is_held = True
         #: When the command gets SIGKILL, and how long before that SIGTERM.
