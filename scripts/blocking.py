@@ -72,6 +72,15 @@ EXTRA_IMPORTS = {
     "BlockingContext": f"{PACKAGE}.blocking.bridge",
     "BaseClient": f"{PACKAGE}.blocking.base_client",
     "by_hand": f"{PACKAGE}.blocking",
+    "advises": f"{PACKAGE}.lock_habits",
+}
+#: The results of the methods that make a lock's handle or acquire it.  Their errors for unknown arguments get advice.
+ADVISED_RESULTS = {
+    "AsyncDistributedLock",
+    "AsyncDistributedSemaphore",
+    "AsyncGrant | None",
+    "AsyncReadWriteHandle",
+    "AsyncReadWriteLock",
 }
 
 Method = ast.FunctionDef | ast.AsyncFunctionDef
@@ -156,6 +165,8 @@ class Form:
                 yield ast.unparse(node)
             elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 yield from self._method(node)
+            elif isinstance(node, ast.If):  # a `__getattr__` that type checkers must not see
+                yield ast.unparse(node)
 
     def _method(self, node: Method) -> Iterator[str]:
         if node.name in LEFT_OUT.get(self._node.name, ()):
@@ -169,6 +180,8 @@ class Form:
                 body = body.removeprefix("return ")
             result = self._quote_if_needed(blocking_type(_return_annotation(node)))
             head = f"def {node.name}({blocking_type(ast.unparse(node.args))}) -> {result}:"
+            if _return_annotation(node) in ADVISED_RESULTS:
+                head = f"@advises\n{head}"
             yield _property_decorator(node) + f"{head}\n" + _indent(f"{_docstring(node, by_hand)}\n{body}".lstrip())
 
     def _quote_if_needed(self, result: str) -> str:

@@ -61,7 +61,8 @@ class AsyncResourceFactory:
             path: Name of the lock, such as "/jobs/nightly".
             label: Shown to people who ask who holds the lock. Default: the client's label.
             reentrant: Allow this handle to acquire the lock again while it holds it, whichever
-                task uses it. It must be released as often.
+                task uses it. It must be released as often. Unlike `threading.RLock`, it keeps
+                nobody apart who shares the handle.
             lock_delay: Seconds for which nobody gets the lock if this holder ends without
                 releasing it.
             takeover: For a client with a detached session: what to do if an earlier attempt

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Attempt, Grant, LockHandle
 from coord_core.client.blocking.watch import Watch
+from coord_core.client.lock_habits import advises
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.lock_handle import Job
 from coord_core.protocol.locks import LockBroken, LockClosure, LockParty
@@ -31,6 +32,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     `with lock as grant:` acquires and releases.
     """
 
+    @advises
     def acquire(
         self,
         timeout: Seconds | None = None,
@@ -81,6 +83,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
             self._to_blocking_grant,
         )
 
+    @advises
     def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None) -> Grant | None:
         """Take the lock if it is free now: `acquire`, but by default without waiting."""
         return self._client.acquire(

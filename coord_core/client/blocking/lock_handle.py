@@ -5,10 +5,11 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
 from types import TracebackType
-from typing import Any, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 from coord_core.client.arguments import IntLike, check_not_deferred, no_generator_function, plain_function
 from coord_core.client.blocking.bridge import Blocking, Bridge
+from coord_core.client.lock_habits import HANDLE_ATTRIBUTES, missing_attribute
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.attempt import AsyncAttempt
 from coord_core.client.resources.lock import AsyncDistributedLock
@@ -121,6 +122,11 @@ T = TypeVar("T")
 
 class LockHandle(Blocking[H]):
     """Base class of the handles of locks, semaphores and read-write locks."""
+
+    if not TYPE_CHECKING:  # type checkers would accept every name
+
+        def __getattr__(self, name: str) -> object:
+            return missing_attribute(self, name, HANDLE_ATTRIBUTES)
 
     @property
     def token(self) -> FencingToken | None:

@@ -22,6 +22,7 @@ from coord_core.client.blocking.read_write import ReadWriteLock
 from coord_core.client.blocking.semaphore import DistributedSemaphore
 from coord_core.client.blocking.topic import DistributedTopic
 from coord_core.client.blocking.value import DistributedValue
+from coord_core.client.lock_habits import advises
 from coord_core.client.resource_factory import R
 from coord_core.client.resources.topic_data import TopicListed
 
@@ -29,6 +30,7 @@ from coord_core.client.resources.topic_data import TopicListed
 class ResourceFactory(BaseClient):
     """Makes the handles of all resources. To make one sends nothing."""
 
+    @advises
     def lock(
         self,
         path: ResourcePath,
@@ -52,7 +54,8 @@ class ResourceFactory(BaseClient):
             path: Name of the lock, such as "/jobs/nightly".
             label: Shown to people who ask who holds the lock. Default: the client's label.
             reentrant: Allow this handle to acquire the lock again while it holds it, whichever
-                thread uses it. It must be released as often.
+                thread uses it. It must be released as often. Unlike `threading.RLock`, it keeps
+                nobody apart who shares the handle.
             lock_delay: Seconds for which nobody gets the lock if this holder ends without
                 releasing it.
             takeover: For a client with a detached session: what to do if an earlier attempt
@@ -83,6 +86,7 @@ class ResourceFactory(BaseClient):
             ),
         )
 
+    @advises
     def semaphore(
         self,
         path: ResourcePath,
@@ -124,6 +128,7 @@ class ResourceFactory(BaseClient):
             ),
         )
 
+    @advises
     def read_write_lock(self, path: ResourcePath, *, label: str | None = None) -> ReadWriteLock:
         """Return the read-write lock at `path`.
 

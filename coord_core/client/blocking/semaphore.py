@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
+from coord_core.client.lock_habits import advises
 from coord_core.client.resources.lock_handle import Job
 from coord_core.client.resources.semaphore import AsyncDistributedSemaphore
 from coord_core.protocol.semaphores import SemaphoreParty, SemaphoreState
@@ -39,6 +40,7 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         """The number of permits that it takes at a time."""
         return self._inner.permits
 
+    @advises
     def acquire(
         self,
         timeout: Seconds | None = None,
@@ -73,6 +75,7 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
             self._to_blocking_grant,
         )
 
+    @advises
     def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None) -> Grant | None:
         """Take permits if they are free now: `acquire`, but by default without waiting."""
         return self._client.acquire(

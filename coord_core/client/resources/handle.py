@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, TypeVar, cast
 
+from coord_core.client.lock_habits import add_advice
 from coord_core.client.token import refuse_pickling
 from coord_core.system import forks
 
@@ -38,7 +39,11 @@ def makes_handle(method: F) -> F:
 
     @wraps(method)
     def make(maker: Any, /, *args: Any, **kwargs: Any) -> Handle:
-        handle = method(maker, *args, **kwargs)
+        try:
+            handle = method(maker, *args, **kwargs)
+        except TypeError as error:
+            add_advice(error, method, kwargs)
+            raise
         if not isinstance(maker, Handle):
             args = args[1:]
             kwargs.pop("path", None)

@@ -5,7 +5,7 @@ it holds the lock, and holds it until it was released as often.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -102,6 +102,8 @@ class AsyncDistributedLock(AsyncLockHandle):
         # For a reentrant handle: the recursion depth, and the longest quarantine that a release has requested.
         self._depth = 0
         self._quarantine_ms = 0
+        # For a reentrant handle: the task or thread that has acquired the lock, as `callers.weak_key_of` returns it.
+        self._first_caller: Hashable = None
         # For a reentrant handle: the future of the pending acquire, or None.  Its result is True if `cancel` has ended the acquire.
         self._pending_acquire: asyncio.Future[bool] | None = None
 
@@ -160,7 +162,7 @@ class AsyncDistributedLock(AsyncLockHandle):
                 )
             if self._client.driver().work.is_stopping:
                 self._client.check_caller_works()
-            self._depth += 1
+            self._enter_again()
             return grant
         wait_ms = arguments.acquire_wait_ms(timeout, blocking=blocking)
         key = self._order if order is None else sort_key(order)
@@ -194,9 +196,25 @@ class AsyncDistributedLock(AsyncLockHandle):
                 answered.set_result(self._refusal is not None and self._refusal.reason == "cancelled")
         if grant is not None:
             self._depth, self._quarantine_ms = 1, 0
+            self._first_caller = callers.weak_key_of(callers.maker(callers.caller(loop)))
         elif self._depth:  # Another task has acquired the lock meanwhile.
-            self._depth, grant = self._depth + 1, self.grant
+            self._enter_again()
+            grant = self.grant
         return grant
+
+    def _enter_again(self) -> None:
+        """Count another acquire of a reentrant handle that holds the lock.  Warn if it comes from another thread or task."""
+        self._depth += 1
+        driver = self._core.driver()
+        caller, first = callers.maker(callers.caller(driver.loop)), callers.holder_of(self._first_caller)
+        if caller == first:
+            return
+        if not isinstance(caller, asyncio.Task):
+            driver.habit_warnings.reentrant_handle_is_shared(self.path, "thread")
+            return
+        # Nested code often runs in a task that the holder has started, as with `wait_for` and `gather`.
+        if first is not None and not callers.has_ended(first) and first not in callers.inherited_holders():
+            driver.habit_warnings.reentrant_handle_is_shared(self.path, "task")
 
     async def _wait_for_other_acquires(self) -> bool:
         """Wait until no other task acquires. Return True if `cancel` was called meanwhile."""

@@ -30,6 +30,7 @@ from coord_core.client.arguments import (
     no_generator_function,
     short_repr,
 )
+from coord_core.client.lock_habits import HANDLE_ATTRIBUTES, missing_attribute
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.handle import Handle
 from coord_core.client.runtime import callers
@@ -75,6 +76,8 @@ GrantReleaser: TypeAlias = Callable[["AsyncGrant", BaseException | None], Awaita
 _GRANT_TYPES = frozenset(get_args(Holding))
 #: Errors of a release which may mean that the lock was lost before.
 RELEASE_ERRORS = (NotHolder, LostError, OutcomeUnknown)
+#: An `acquire` that outlasts its handle's timeout is not logged before this time, because even a free lock takes a moment.
+_IGNORED_TIMEOUT_MS_MIN = 250
 
 
 @dataclass(slots=True, unsafe_hash=True)  # not frozen: it would take four times as long to create
@@ -292,7 +295,7 @@ class AsyncLockHandle(Handle, ABC):
         super().__init__(client, path)
         self._reentrant = check_bool("reentrant", reentrant)
         self._timeout = timeout
-        arguments.acquire_wait_ms(timeout)  # raises if the timeout is not valid
+        self._timeout_ms = arguments.acquire_wait_ms(timeout)  # raises if the timeout is not valid
         self._owner = owner
         self._held = HeldGrants(self._core)
         # The calls of `acquire` that have no answer yet, by the task or thread.
@@ -306,6 +309,11 @@ class AsyncLockHandle(Handle, ABC):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path} {f'token {self.token}' if self._held else 'not held'}>"
+
+    if not TYPE_CHECKING:  # type checkers would accept every name
+
+        def __getattr__(self, name: str) -> object:
+            return missing_attribute(self, name, HANDLE_ATTRIBUTES)
 
     @property
     def token(self) -> FencingToken | None:
@@ -471,7 +479,13 @@ class AsyncLockHandle(Handle, ABC):
         # Tasks that share a reentrant handle can acquire at the same time.
         key = call if self._reentrant else holder
         self._acquiring[key] = call
+        warning = None
         try:
+            if operation.wait_ms is None and self._timeout_ms is not None:
+                delay_s = max(self._timeout_ms, _IGNORED_TIMEOUT_MS_MIN) / 1000
+                warning = driver.loop.call_later(
+                    delay_s, driver.habit_warnings.timeout_is_ignored, self.path, self._timeout_ms / 1000
+                )
             grant = self._grant_of(await future, driver.session)
             if grant is not None:
                 held = HeldGrant(holder, callers.maker(holder), grant, done_path, site)
@@ -486,6 +500,8 @@ class AsyncLockHandle(Handle, ABC):
             raise _lost_while_waiting(error, driver.session.loss) from None
         finally:
             del self._acquiring[key]
+            if warning is not None:
+                warning.cancel()
 
     def _forget_lost_grants(self, new: HeldGrant) -> None:
         """Forget grants that were lost with an earlier session, if their task has ended or has acquired `new`.
@@ -625,7 +641,7 @@ class AsyncLockHandle(Handle, ABC):
                 raise cancelled_error(self.path)
             by = None if refusal is None else refusal.holder
             holder = "" if by is None else f": held by {by.label} (pid {by.pid} on {by.host})"
-            raise TimedOut(f"{self.path} was not free within {self._timeout} s{holder}")
+            raise TimedOut(self._core.session._with_refusal(f"{self.path} was not free within {self._timeout} s{holder}"))
         # The newest grant belongs to this call: either no other task has run since the acquire, or all tasks share one grant.
         held = hold.result = self._held.latest()
         assert held is not None

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
+from coord_core.client.lock_habits import add_advice
 from coord_core.client.tricks import frames
 from coord_core.client.tricks.coroutines import CoroutineFunctions, mark_coroutine_function
 from coord_core.client.tricks.frames import Stack
@@ -67,7 +68,11 @@ def records_caller(method: F) -> F:
         elif (reference := weakref.ref(task)) is not _calling_task.get() and not _recording_methods.is_run_by(task):
             _calling_task.set(reference)
             _record_holder(reference)
-        return method(handle, *args, **kwargs)
+        try:
+            return method(handle, *args, **kwargs)
+        except TypeError as error:
+            add_advice(error, method, kwargs)
+            raise
 
     _recording_methods.add(method)
     functools.update_wrapper(call, method)

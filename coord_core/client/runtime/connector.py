@@ -269,10 +269,11 @@ class OutageLog:
         if self._is_first_log_of_kind("clusters"):
             logger.error("%s.  This client stays with the cluster that it has used", reason)
 
-    def client_limit_reached(self, reason: str) -> None:
+    def client_limit_reached(self, reason: str, session: int | None) -> None:
         """Log that the node is at its client limit, because a call without a timeout waits and raises nothing."""
         if self._is_first_log_of_kind("room"):
-            logger.warning("no session yet: %s; trying again", reason)
+            what = "no session yet" if session is None else f"session {session} cannot be renewed"
+            logger.warning("%s: %s; trying again", what, reason)
 
     def stopped(self, reason: str) -> None:
         """Log why the cluster is down, because a call without a timeout waits and raises nothing.

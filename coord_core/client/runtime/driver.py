@@ -12,6 +12,7 @@ from _thread import get_ident
 from collections.abc import Callable, Hashable
 from typing import Any, TypeAlias
 
+from coord_core.client.lock_habits import HabitWarnings
 from coord_core.client.runtime.address_resolver import AddressResolver
 from coord_core.client.runtime.connector import Connector
 from coord_core.client.runtime.shared_lease import SharedLeaseDeadline
@@ -107,6 +108,7 @@ class Driver:
         #: Callbacks that run when a lock or a leadership of this process is revoked.
         self.on_revocation: list[Callable[[Revocation], object]] = []
         self.work = RunningWork()
+        self.habit_warnings = HabitWarnings()
         self.connector = Connector(self.session, resolver, tls, self.flush, self._wake_waiters)
         #: This future is done when the session has nothing more to do after `close`.
         self.finished: asyncio.Future[None] = self.loop.create_future()
@@ -327,7 +329,7 @@ class Driver:
         if effects.disconnect:
             connector.leave()
         if effects.client_limit_reached:
-            connector.outage_log.client_limit_reached(effects.client_limit_reached)
+            connector.outage_log.client_limit_reached(effects.client_limit_reached, self.session.session_id)
         if effects.stopped_by is not None:
             connector.outage_log.stopped(effects.stopped_by)
         if effects.connect_to is not None:
