@@ -1,12 +1,13 @@
 """The options that `@singleton_task` accepts, and its errors for the others."""
 
+import re
 import warnings
 from datetime import timedelta
 from decimal import Decimal
 
 import pytest
 from celery import Celery, Task
-from coord_celery import LimitedOptions, LimitedTask, SingletonOptions, SingletonTask, limited_task, singleton_task
+from coord_celery import Limit, LimitedOptions, LimitedTask, SingletonOptions, SingletonTask, limited_task, singleton_task
 
 
 @pytest.fixture
@@ -126,6 +127,24 @@ def test_misspelt_option_fails_at_declaration_and_names_the_right_one(app, optio
     """Celery itself would set it as an attribute that nothing reads."""
     with pytest.raises(TypeError, match=f"unknown option '{option}'; did you mean '{near}'"):
         declare(app, **{option: "skip"})
+
+
+@pytest.mark.parametrize(
+    ("decorator", "options", "kind", "advice"),
+    [
+        (singleton_task, {"limit": 3}, TypeError, "use @limited_task(app, limit=3)"),
+        (singleton_task, {"limit": lambda: 3}, TypeError, "use @limited_task(app, limit=...)"),
+        (singleton_task, {"limit": Limit("crm", limit=3)}, TypeError, "did you mean 'limits'?"),
+        (singleton_task, {"limits": 3}, ValueError, "use @limited_task(app, limit=3)"),
+        (singleton_task, {"burst": 5}, TypeError, "an option of @limited_task"),
+        (singleton_task, {"on_full": "skip"}, TypeError, "did you mean 'on_conflict'?"),
+        (limited_task, {"limits": 3}, ValueError, "use @limited_task(app, limit=3)"),
+        (limited_task, {"limit": 3, "cooldown": 5}, TypeError, "@singleton_task(app, cooldown=5)"),
+    ],
+)
+def test_option_of_the_other_decorator_gets_advice(app, decorator, options, kind, advice):
+    with pytest.raises(kind, match=re.escape(advice)):
+        decorator(app, **options)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ asks for.
 import difflib
 import inspect
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -40,6 +40,9 @@ _MIGRATION_HINTS = {
     "once": 'write unique_on=("a",) for keys=["a"], and on_duplicate="ignore" for graceful=True',
     "heimdall": 'write key=... for its "key", on_duplicate="raise" for "unique_raises", and use @limited_task for its rates',
 }
+
+#: The options that mean the same in `@singleton_task` and in `@limited_task`.
+_COUNTERPARTS = {"on_full": "on_conflict", "on_conflict": "on_full"}
 
 #: Options that were added after release 0.3.0.  A user's task class may already use such a name for something else.
 _NEWER_OPTIONS = ("debounce", "max_wait", "limits")
@@ -228,17 +231,35 @@ def _is_option_of_other_library(attribute: str, value: Any) -> bool:
     return attribute in _MIGRATION_HINTS and value is not None
 
 
-def reject_unknown(options: Iterable[str], base: type, options_class: type[GuardOptions]) -> None:
+def reject_unknown(options: Mapping[str, Any], base: type, options_class: type[GuardOptions]) -> None:
     """Raise `TypeError` for an option that neither we nor Celery have, and suggest the most similar name."""
     known = set(options_class.__dataclass_fields__) | _CELERY_DECORATOR_OPTIONS | set(dir(base))
-    for option in options:
+    for option, value in options.items():
         is_decorator_option = option in _CELERY_DECORATOR_OPTIONS or option in ("base", "name")
         if is_decorator_option or hasattr(base, option):
             continue
         if option in _MIGRATION_HINTS:
             raise TypeError(f"unknown option {option!r}: {_MIGRATION_HINTS[option]}")
+        if advice := _advice_for_other_decorator(option, value):
+            raise TypeError(f"unknown option {option!r}: {advice}")
 
         matches = difflib.get_close_matches(option, known, n=1)
         if matches:
             raise TypeError(f"unknown option {option!r}; did you mean {matches[0]!r}?")
         raise TypeError(f"unknown option {option!r}")
+
+
+def _advice_for_other_decorator(option: str, value: Any) -> str:
+    """Return what to write for an unknown option that the other decorator has; empty if neither has it."""
+    if _has_limit(value):  # `limits` is meant, which both have
+        return ""
+    shown = repr(value) if isinstance(value, int | float | str) else "..."
+    if option == "limit":
+        return f"a singleton task runs once at a time; use @limited_task(app, limit={shown})"
+    if option in _COUNTERPARTS:
+        return f"only the other of @singleton_task and @limited_task has it; did you mean {_COUNTERPARTS[option]!r}?"
+    if option in LimitedOptions.__dataclass_fields__:
+        return f"it is an option of @limited_task, as in @limited_task(app, ..., {option}={shown})"
+    if option in SingletonOptions.__dataclass_fields__:
+        return f"it is an option of @singleton_task, as in @singleton_task(app, {option}={shown})"
+    return ""

@@ -462,7 +462,8 @@ def _key_option_errors(key: Any, unique_on: Any) -> Iterable[str]:
 
 def _limits_errors(limits: Any) -> Iterable[str]:
     if not isinstance(limits, tuple) or not all(isinstance(each, Limit) for each in limits):
-        yield f'limits must be a list of Limit, such as [Limit("crm", limit=5)], not {limits!r}'
+        advice = f" (for {limits} at a time, use @limited_task(app, limit={limits}))" if type(limits) is int else ""
+        yield f'limits must be a list of Limit, such as [Limit("crm", limit=5)], not {limits!r}{advice}'
     elif len({limit._root for limit in limits}) < len(limits):
         yield "limits has one name twice"
     elif len(limits) > LIMITS_MAX:
