@@ -607,6 +607,8 @@ class Replica:
 
     def _step_messages(self) -> None:
         messages, step, accepts_entries = self._messages, self._raft.step, self._health.accepts_entries
+        if messages and messages[-1].sender == self._raft.leader_id:
+            self._health.leader_silent_ticks = 0
         while messages:
             message = messages.popleft()
             if not accepts_entries and _needs_space(message):

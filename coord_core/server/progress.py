@@ -97,8 +97,12 @@ def lag_of(status: ReplicaStatus) -> str:
         return status.healing
     if status.is_loading:
         return "loads its snapshot"
+    missing = status.heard_commit - status.applied_index
+    if status.leader is None and not status.is_catching_up:
+        return ""
     if status.leader is None:
-        return AWAITS_LEADER if status.is_catching_up else ""
+        # On a slow link, a node that copies keeps losing its leader, whose heartbeats wait behind the data.
+        return _describe_missing_entries(status) if missing > 0 or status.is_copying else AWAITS_LEADER
     if status.role == "leader":
         return "" if status.ready else "was elected, but takes no commands yet"
     if status.contradicts_leader:
@@ -107,7 +111,6 @@ def lag_of(status: ReplicaStatus) -> str:
         return "copies the leader's state"
     if not status.heard_commit:
         return "has just found the leader, and does not know yet which entries it lacks"
-    missing = status.heard_commit - status.applied_index
     if status.is_catching_up and missing <= 0:
         return "has just found the leader, and waits for its first entry"
     if status.is_catching_up or missing > BEHIND_MAX:

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from coord_core.raft.messages import Append, Heartbeat
-from coord_core.replica import LeaderMissing, SessionsEnded, SnapshotConfig
+from coord_core.replica import LeaderMissing, RoleChanged, SessionsEnded, SnapshotConfig
 from coord_core.server.progress import lag_of
 from tests.replica.harness import TICK_MS
 from tests.replica.joinable import GrowingCluster, new_node_identity
@@ -44,6 +44,10 @@ def test_restarted_node_lags_until_it_has_what_it_missed(count, text):
     nodes.passes = has_no_entries
     nodes.advance(3_000)
     assert lag(nodes, away) == text
+    nodes.cut.add(away)
+    nodes.wait(lambda: nodes.replicas[away].status().leader is None)
+    assert lag(nodes, away) == text
+    nodes.cut.clear()
     nodes.passes = lambda message: True
     nodes.wait(nodes.are_in_sync)
     assert not lag(nodes, away)
@@ -88,10 +92,9 @@ def test_new_node_forgets_a_silent_leader_and_warns():
     """A voter notices the silence because it campaigns."""
     nodes = GrowingCluster()
     new = nodes.add_node(new_node_identity("n4"))
-    nodes.passes = lambda message: message.to != new or has_no_entries(message)
+    nodes.passes = lambda message: message.to != new or isinstance(message, Heartbeat)
     nodes.advance(15_000)
-    assert nodes.replicas[new].status().leader is not None
-    assert not nodes.facts_of(LeaderMissing)
+    assert [fact.leader for fact in nodes.facts_of(RoleChanged, new)] == [nodes.elect()]
     nodes.cut.add(new)
     nodes.advance(15_000)
     assert nodes.replicas[new].status().leader is None

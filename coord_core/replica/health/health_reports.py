@@ -148,8 +148,8 @@ class ClusterHealth:
         #: Ticks since the last change of leader or term.
         self.ticks = 0
         self._leaderless_ms = 0
-        #: On a follower: ticks since the last report of its leader.
-        self._leader_silent_ticks = 0
+        #: On a follower: ticks since the last message of its leader.
+        self.leader_silent_ticks = 0
         self._is_due = False
         self._facts: list[Fact] = []
 
@@ -238,7 +238,7 @@ class ClusterHealth:
         """The leader or the term has changed: send a new report."""
         self.others.clear()
         self.leader_sends_state = self.access_revision = None
-        self.ticks = self._leader_silent_ticks = 0
+        self.ticks = self.leader_silent_ticks = 0
         self.changed()
 
     def tick(self) -> None:
@@ -259,8 +259,8 @@ class ClusterHealth:
 
     def _forget_silent_leader(self) -> None:
         """A voter forgets a silent leader when it campaigns.  A learner never campaigns, and would follow that leader for ever."""
-        self._leader_silent_ticks += 1
-        if self._leader_silent_ticks > STALE_TICKS and self._raft.node_id not in self._raft.configuration.voters:
+        self.leader_silent_ticks += 1
+        if self.leader_silent_ticks > STALE_TICKS and self._raft.node_id not in self._raft.configuration.voters:
             self._raft.forget_leader()
 
     def _check_leader(self) -> None:
@@ -278,7 +278,6 @@ class ClusterHealth:
             return False
         if self._raft.role is not RaftRole.LEADER:
             if is_leader := message.sender == self._raft.leader_id:
-                self._leader_silent_ticks = 0
                 self.leader_sends_state = message.wants_state >= 0
                 self.access_revision = message.access_revision
             return is_leader
