@@ -97,8 +97,8 @@ class Subscription(Iterator[M], Generic[M]):
         Raises:
             NotHolder, NotFound: Messages that were returned cannot be committed, because this
                 process has lost the group, or the topic was deleted. Raised once, and not if
-                they were read again. Iteration continues when this one becomes the consumer
-                again.
+                they were read again. The call commits nothing. Iteration continues at the
+                group's position when this one becomes the consumer again.
             CoordError: As every call does.
         """
         self._client.run(self._inner.commit)

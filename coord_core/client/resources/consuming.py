@@ -45,7 +45,7 @@ from coord_core.errors import (
 )
 from coord_core.protocol.topics import LATEST, MessagePublished, TopicDeleted, TopicRecord
 from coord_core.protocol.unions import Answer, Record
-from coord_core.types import AttachmentId, TopicNumber
+from coord_core.types import AttachmentId
 
 if TYPE_CHECKING:
     from coord_core.client.runtime.driver import Driver
@@ -88,6 +88,14 @@ class Fetched(NamedTuple, Generic[M]):
     missed: int = 0
 
 
+class _Batch(NamedTuple):
+    """The messages that a consumer has returned since the group's committed offset."""
+
+    #: As in `Fetched`.
+    number: int
+    offsets: range
+
+
 class Source(Protocol[M]):
     """The source of a consumer: a topic, with or without a group; or a parking lot, which has one group."""
 
@@ -114,7 +122,7 @@ class Source(Protocol[M]):
     async def commit(self, offset: int, missed: int) -> None:
         """`missed`: how many of the messages since the last commit were deleted before they were fetched."""
 
-    async def fetch(self, start: int, ago_ms: int | None) -> Fetched[M]: ...
+    async def fetch(self, start: int) -> Fetched[M]: ...
 
     def message(self, number: int, record: TopicRecord) -> M:
         """Return a message that was included in a notification."""
@@ -162,6 +170,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._origin: Position | None = None
         # The id of this process within its session (attachment id), recorded when the process became the group's consumer.
         self._claimed_by: AttachmentId | None = None
+        # The group's position, as of this consumer's claim or last commit.
+        self._committed_offset = 0
         # The offset after the last processed message, if it is not committed yet.
         self._processed_offset: int | None = None
         self.missed = 0
@@ -176,9 +186,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._step: asyncio.Task[Feed | None] | None = None
         # The message that was returned to the caller and is not processed yet.
         self._current_message: tuple[int, M] | None = None
-        # The position after the messages that were returned and not committed when the group was lost.  None: there are none, they
-        # were read again, or `commit` has reported them.
-        self._lost: Position | None = None
+        # The messages that were returned and not committed when the group was lost.  None: there are none, they were read again, or
+        # `commit` has reported them.
+        self._lost: _Batch | None = None
         self._pause_s = POLL_S_MIN
         #: The subscription to new messages. It is None until the end of the topic is reached, and again after the session is lost.
         self._feed: Feed | None = None
@@ -225,7 +235,12 @@ class Consumer(AsyncIterator[M], Generic[M]):
                 async with self._fetching:
                     await self._finish_step()
                     # another task may have filled the buffer while this one waited for the lock
-                    if not self._buffer and not self._closed:
+                    if self._buffer or self._closed:
+                        break
+                    if self._ago_ms is not None and self._origin is None:
+                        # The search for a time takes many requests, so it must outlast a read that is cancelled.
+                        await self._run_step(self._fetch_or_wait(return_if_idle=True))
+                    else:
                         await self._fetch_or_wait()
         except SessionClosed:
             raise StopAsyncIteration from None
@@ -335,16 +350,16 @@ class Consumer(AsyncIterator[M], Generic[M]):
         """Mark the last message as processed, without asking for the next one."""
         if self._current_message is not None:
             self._processed_offset, self._current_message = self._current_message[0] + 1, None
-            if self._commits or self._covers_lost_messages(self._processed_offset):
+            if self._commits or self._has_read_lost_messages_again(self._processed_offset):
                 self._lost = None
             if self._feed is not None:
                 self._feed.end_processing()
             self._acknowledge_notifications()
 
-    def _covers_lost_messages(self, offset: int) -> bool:
+    def _has_read_lost_messages_again(self, offset: int) -> bool:
         if self._lost is None or self._lost.number != self._number:
             return False
-        return offset >= self._lost.offset
+        return self._committed_offset <= self._lost.offsets.start and self._lost.offsets.stop <= offset
 
     @property
     def _blocked_subscriptions(self) -> Blocked:
@@ -364,27 +379,36 @@ class Consumer(AsyncIterator[M], Generic[M]):
         Raises:
             NotHolder, NotFound: Messages that were returned cannot be committed, because this
                 process has lost the group, or the topic was deleted. Raised once, and not if
-                they were read again. Iteration continues when this one becomes the consumer
-                again.
+                they were read again. The call commits nothing. Iteration continues at the
+                group's position when this one becomes the consumer again.
             CoordError: As every call does.
         """
         self.worked_off()
+        if self._lost is not None:
+            error = self._error_for(self._lost)
+            await self._give_up_batch()
+            raise error
         try:
             await self._commit_offset(by_hand=self._is_group)
         except (NotHolder, NotFound):
             self._lose_consumer_role()
             self._lost = None
             raise
-        self._report_lost_messages()
 
-    def _report_lost_messages(self) -> None:
-        lost, self._lost = self._lost, None
-        if lost is None:
-            return
+    def _error_for(self, lost: _Batch) -> CoordError:
         path = self._source.full_path
         if lost.number != self._number:
-            raise NotFound(f"messages were not committed: {path} was deleted after they were read")
-        raise NotHolder(f"messages were not committed, and can come again: this process was no longer the consumer of {path}")
+            return NotFound(f"messages were not committed: {path} was deleted after they were read")
+        return NotHolder(f"messages were not committed, and can come again: this process was no longer the consumer of {path}")
+
+    async def _give_up_batch(self) -> None:
+        """Let the messages that were read after a loss come again, because the caller may roll back its whole batch."""
+        if self._processed_offset is not None:
+            self._lose_consumer_role()
+            with contextlib.suppress(CoordError):  # the next read claims the group again, or the session ends
+                async with self._source.sharing.turn:
+                    await self._release_group()
+        self._lost = None
 
     def is_consumer_locally(self) -> bool:
         """Return whether this process is the group's consumer, as far as it knows.
@@ -618,7 +642,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if self._current_message is not None:
             returned = self._current_message[0] + 1
         if self._lost is None and returned is not None:
-            self._lost = Position(TopicNumber(self._number), returned)
+            self._lost = _Batch(self._number, range(self._committed_offset, returned))
         self._is_consumer = False
         self._current_message = self._processed_offset = None
         self._missed_uncommitted = 0
@@ -676,6 +700,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if position.number != self._number:
             self._gaps.clear()
         self._number, self._start, self._ago_ms = *position, None
+        self._committed_offset = position.offset
         self._commit_at_s = asyncio.get_running_loop().time() + COMMIT_INTERVAL_S
         self._end = None
         return False
@@ -693,7 +718,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         # The cluster itself counts the deleted messages after the committed offset.
         missed_later = sum(len(gap) for gap in self._gaps if gap.start >= done)
         await self._source.commit(done, max(0, self._missed_uncommitted - missed_later))
-        self._missed_uncommitted = missed_later
+        self._committed_offset, self._missed_uncommitted = done, missed_later
         if self._processed_offset == done:  # the caller may have processed more messages meanwhile
             self._processed_offset = None
 
@@ -704,7 +729,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     async def _fetch_messages(self) -> bool:
         """Fetch once; return whether there were any messages."""
-        fetched = await self._source.fetch(self._start, self._ago_ms)
+        fetched = await self._source.fetch(self._start)
         if not fetched.number:
             return False
         if self._number and fetched.number != self._number:
@@ -715,7 +740,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._number = fetched.number
         if fetched.missed:
             self._record_missed(range(self._start, self._start + fetched.missed))
-        self._start, self._ago_ms = fetched.next, None
+        self._start = fetched.next
         self._end = fetched.end if self._end is None else max(self._end, fetched.end)
         self._buffer += fetched.messages
         self._pause_s = POLL_S_MIN if self._buffer else self._pause_s

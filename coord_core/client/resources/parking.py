@@ -464,7 +464,7 @@ class _ParkingSource:
     async def commit(self, offset: int, missed: int) -> None:
         await self._lot.commit(offset)
 
-    async def fetch(self, start: int, ago_ms: int | None) -> Fetched[Piece]:
+    async def fetch(self, start: int) -> Fetched[Piece]:
         fetched = await self._lot._fetch(max(0, start))
         return Fetched(fetched.lot, [(each.offset, _to_piece(each)) for each in fetched.deliveries], fetched.next, fetched.end)
 

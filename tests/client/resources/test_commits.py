@@ -81,7 +81,7 @@ class Scene:
     async def commit(self):
         """Return the class of the error, if there is one."""
         self.finish_message()
-        error = None
+        error, before = None, await self.position()
         try:
             await self.shell.go(self.messages.commit)
         except (NotHolder, NotFound) as refusal:
@@ -92,6 +92,7 @@ class Scene:
             left = [message for message in batch if message[0] != number or message[1] >= committed]
             assert bool(error) == bool(left), "commit raises exactly if messages are left"
         assert batch or not error, "commit raises once"
+        assert not error or committed == before[2], "a commit that raises commits nothing"
         return error
 
     async def start(self):
@@ -216,7 +217,34 @@ async def test_commit_accepts_a_batch_that_was_read_again(scene, count, commit, 
     await scene.release()
     await scene.read_offsets(count)
     assert await scene.commit() is error
-    assert await scene.shell.go(scene.topic.committed, GROUP) == count
+    assert await scene.shell.go(scene.topic.committed, GROUP) == (0 if error else count)
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+async def test_batch_whose_commit_has_raised_comes_again_as_a_whole(scene, is_closed):
+    """The caller may roll it back, with the messages that it has read after the loss."""
+    await lose_batch(scene)
+    await scene.release()
+    await scene.read_offsets(2)
+    assert await scene.commit() is NotHolder
+    if is_closed:
+        await close(scene.shell, scene.messages)
+        assert await scene.shell.go(scene.topic.claim, GROUP) is not None
+    else:
+        assert await scene.read_offsets(3) == [0, 1, 2]
+        assert await scene.commit() is None
+
+
+@pytest.mark.parametrize("offset", [1, 3])
+async def test_commit_reports_messages_that_another_consumer_has_committed(scene, offset):
+    await lose_batch(scene)
+    await scene.shell.go(scene.topic.commit, GROUP, offset)
+    await scene.release()
+    await scene.publish(1)
+    assert await scene.read_offsets(4 - offset) == [*range(offset, 4)]
+    with pytest.raises(NotHolder):
+        await scene.shell.go(scene.messages.commit)
+    assert await scene.read_offsets(1) == [offset]
 
 
 async def test_closing_does_not_report_a_lost_batch(scene):

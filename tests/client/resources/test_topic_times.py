@@ -14,6 +14,7 @@ from coord_core.client.resources import topic as topic_module
 from coord_core.client.resources import topic_data
 from coord_core.protocol.topics import TopicFetched, TopicRecord
 from coord_core.replica.leader_state import LeaderState
+from tests.client.shells import ASYNC_ONLY
 from tests.client.topic_calls import next_of, publish
 
 HOUR = timedelta(hours=1)
@@ -27,7 +28,7 @@ class SlowTopic(AsyncDistributedTopic):
         self.delay_ms, self.trimmed = delay_ms, trimmed
         self.now_ms = self.requests = 0
 
-    async def _fetch(self, start, ago_ms, records_max):
+    async def _fetch(self, start, records_max):
         self.requests += 1
         self.now_ms += self.delay_ms
         end = len(self.times_ms)
@@ -129,6 +130,33 @@ async def test_age_counts_from_start(shell, node, clock, exists):
     clock.advance(3 * HOUR)
     await publish(shell, topic, b"second")
     assert (await next_of(shell, messages)).payload == b"first"
+
+
+@ASYNC_ONLY
+@pytest.mark.parametrize("group", [None, "g"])
+async def test_search_continues_when_a_read_is_cancelled(shell, node, monkeypatch, group):
+    """Each read lasts for one request, as with a short timeout and a distant cluster."""
+    topic = shell.connect(node).topic("/t")
+    await topic.publish_all([OutgoingMessage(b"")] * 100)
+    fetch, starts = topic._fetch, []
+
+    async def fetch_and_cancel(start, records_max):
+        fetched = await fetch(start, records_max)
+        starts.append(start)
+        if records_max == 1:
+            reading.cancel()
+        await asyncio.sleep(0)
+        return fetched
+
+    monkeypatch.setattr(topic, "_fetch", fetch_and_cancel)
+    messages = topic.subscribe(HOUR, group=group)
+    for _ in range(20):
+        reading = asyncio.ensure_future(anext(messages))
+        await asyncio.wait([reading])
+        if not reading.cancelled():
+            break
+    assert not reading.cancelled(), starts
+    assert reading.result().offset == 0
 
 
 async def test_distant_times_mean_earliest_and_latest(shell, node):
