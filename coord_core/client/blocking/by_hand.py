@@ -17,6 +17,7 @@ from coord_core.client.resources import catalog
 from coord_core.client.resources.election import AsyncDistributedLeaderElection
 from coord_core.client.resources.group import AsyncDistributedMembershipGroup, AsyncJoinedMember
 from coord_core.client.resources.listeners import Listener
+from coord_core.client.resources.remote_calls import AsyncScheduledWork
 from coord_core.client.resources.topic import AsyncDistributedTopic
 from coord_core.client.resources.topic_data import From, TopicMessage
 from coord_core.protocol.groups import GroupMember
@@ -107,6 +108,11 @@ def on_leave(group: Blocking[AsyncDistributedMembershipGroup], listener: Listene
 async def _stop_listener(stop: Callable[[], None]) -> None:
     """Undo `on_join` or `on_leave` for a caller that was interrupted before it got `stop`."""
     stop()
+
+
+def result(work: Blocking[AsyncScheduledWork], timeout: Seconds | None) -> Any:
+    inner = work._inner
+    return inner._decode(work._client.run(lambda: inner._take_outcome(timeout), inner._put_back))
 
 
 def on_message(

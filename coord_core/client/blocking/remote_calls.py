@@ -6,6 +6,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 from typing import Any
 
 from coord_core.client.arguments import Seconds
+from coord_core.client.blocking import by_hand
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.resources.remote_calls import AsyncRemoteMember, AsyncScheduledWork
 from coord_core.types import MemberId, WorkId
@@ -47,7 +48,7 @@ class RemoteMember(Blocking[AsyncRemoteMember]):
             RemoteError: The function raised an exception; `details["type"]` names its class.
             TimedOut: No result in time.
             NotFound: There is no such member, or it left before the call started. The function
-                was not called.
+                was not called, except with `retry` by an earlier member.
             OutcomeUnknown: The member ended after the call started, or this client lost its
                 session.
             InvalidRequest: The member takes no calls, or an argument cannot be sent.
@@ -110,13 +111,14 @@ class ScheduledWork(Blocking[AsyncScheduledWork]):
         Raises:
             TimedOut: No result yet; call `result` again.
             NotFound: The result was read already. Or the call has not started: it was cancelled,
-                its member left first, or it is not due yet. After a lost session, a call that is
-                not due yet still runs unless you `cancel` it.
+                its member left first, or it is not due yet. With `retry`, an earlier member may
+                have started it. After a lost session, a call that is not due yet still runs
+                unless you `cancel` it.
             OutcomeUnknown: The call may have run. Its member ended after the start, or the
                 cluster has no result for this session any more.
             CoordError: As `RemoteMember.execute` does.
         """
-        return self._client.run(lambda: self._inner.result(timeout))
+        return by_hand.result(self, timeout)
 
     def cancel(self) -> bool:
         """Cancel the call; return False if it has started or is over."""

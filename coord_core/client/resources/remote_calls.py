@@ -102,7 +102,7 @@ class AsyncRemoteMember(Handle):
             RemoteError: The function raised an exception; `details["type"]` names its class.
             TimedOut: No result in time.
             NotFound: There is no such member, or it left before the call started. The function
-                was not called.
+                was not called, except with `retry` by an earlier member.
             OutcomeUnknown: The member ended after the call started, or this client lost its
                 session.
             InvalidRequest: The member takes no calls, or an argument cannot be sent.
@@ -113,7 +113,7 @@ class AsyncRemoteMember(Handle):
         operation = WorkSubmit(
             self._full_path, self.member, text("name", name), _mark_if_nested(data, wait), None, check_bool("retry", retry)
         )
-        return await _result_of_call(wait.run(operation, self._full_path), name, left)
+        return _decode_result(await _outcome_of_call(wait.run(operation, self._full_path), name, left), name)
 
     @undone_by("cancel")
     async def schedule(self, delay: Seconds, name: str, *args: Any, retry: bool = False) -> "AsyncScheduledWork":
@@ -170,6 +170,8 @@ class AsyncScheduledWork:
         self._earliest_start_s = 0.0
         # Whether the program knows how the call has ended: it has read the result, or the call will never start.
         self._is_settled = False
+        # An outcome that has arrived for a blocking caller that was interrupted.
+        self._unread: object = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.work} of {self.path}: {self._name}>"
@@ -186,14 +188,14 @@ class AsyncScheduledWork:
         Raises:
             TimedOut: No result yet; call `result` again.
             NotFound: The result was read already. Or the call has not started: it was cancelled,
-                its member left first, or it is not due yet. After a lost session, a call that is
-                not due yet still runs unless you `cancel` it.
+                its member left first, or it is not due yet. With `retry`, an earlier member may
+                have started it. After a lost session, a call that is not due yet still runs
+                unless you `cancel` it.
             OutcomeUnknown: The call may have run. Its member ended after the start, or the
                 cluster has no result for this session any more.
             CoordError: As `AsyncRemoteMember.execute` does.
         """
-        left = timeout_seconds(timeout)
-        return await _result_of_call(self._wait_until_done(), self._name, left)
+        return self._decode(await self._take_outcome(timeout))
 
     async def cancel(self) -> bool:
         """Cancel the call; return False if it has started or is over."""
@@ -203,6 +205,20 @@ class AsyncScheduledWork:
             return False
         self._is_settled = True
         return True
+
+    async def _take_outcome(self, timeout: Seconds | None) -> object:
+        left = timeout_seconds(timeout)
+        unread, self._unread = self._unread, None
+        if unread is not None:
+            return unread
+        return await _outcome_of_call(self._wait_until_done(), self._name, left)
+
+    async def _put_back(self, outcome: object) -> None:
+        """Keep an outcome that an interrupted caller did not receive (for the blocking client)."""
+        self._unread = outcome
+
+    def _decode(self, outcome: object) -> Any:
+        return _decode_result(outcome, self._name)
 
     async def _wait_until_done(self) -> object:
         """Return the cluster's `WorkDone`.  Its `NotFound` may only mean that it has forgotten the call."""
@@ -356,10 +372,10 @@ def _due_calls(item: Item) -> tuple[WorkDue, ...]:
     return tuple(change for change in item.changes if isinstance(change, WorkDue))
 
 
-async def _result_of_call(answer: Awaitable[Any], name: str, timeout: float | None) -> Any:
+async def _outcome_of_call(answer: Awaitable[object], name: str, timeout: float | None) -> object:
     try:
         async with asyncio.timeout(timeout):
-            return _decode_result(await answer, name)
+            return await answer
     except TimeoutError:
         raise TimedOut(f"{name} has not returned within {timeout:g} s") from None
 

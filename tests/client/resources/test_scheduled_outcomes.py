@@ -7,8 +7,10 @@ from contextlib import suppress
 import pytest
 
 from coord_core import LostError, NotFound, OutcomeUnknown, RemoteError
+from coord_core.client.blocking import threads
 from coord_core.client.resources import remote_calls
-from tests.client.shells import ASYNC_ONLY
+from tests.client.interrupting import TimeLimitExceeded
+from tests.client.shells import ASYNC_ONLY, SyncShell
 from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.waiting import until_async
 
@@ -122,6 +124,22 @@ async def test_call_that_the_cluster_reports_as_not_begun_is_not_found(scene, ma
     work = await scene.schedule(HOUR_S)
     await scene.leave()
     make_due()
+    await scene.assert_always_raises(NotFound, work)
+
+
+@pytest.mark.parametrize("shell", [SyncShell], indirect=True)
+async def test_result_that_arrives_as_its_caller_is_interrupted_is_kept(scene, monkeypatch):
+    work, wait = await scene.finished_call(), threads._BlockingCall.wait
+
+    def wait_and_interrupt(call):
+        wait(call)
+        raise TimeLimitExceeded
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threads._BlockingCall, "wait", wait_and_interrupt)
+        with pytest.raises(TimeLimitExceeded):
+            await scene.shell.go(work.result)
+    assert await scene.shell.go(work.result) == 3
     await scene.assert_always_raises(NotFound, work)
 
 
