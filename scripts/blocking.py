@@ -72,16 +72,11 @@ EXTRA_IMPORTS = {
     "BlockingContext": f"{PACKAGE}.blocking.bridge",
     "BaseClient": f"{PACKAGE}.blocking.base_client",
     "by_hand": f"{PACKAGE}.blocking",
-    "advises": f"{PACKAGE}.lock_habits",
+    **dict.fromkeys(("advises", "rejects_unknown_keywords", "unknown_keyword"), f"{PACKAGE}.lock_habits"),
+    "Never": "typing",
 }
-#: The results of the methods that make a lock's handle or acquire it.  Their errors for unknown arguments get advice.
-ADVISED_RESULTS = {
-    "AsyncDistributedLock",
-    "AsyncDistributedSemaphore",
-    "AsyncGrant | None",
-    "AsyncReadWriteHandle",
-    "AsyncReadWriteLock",
-}
+#: The results of the methods that make a lock's handle.  Their errors for unknown arguments get advice, like those of acquires.
+ADVISED_RESULTS = {"AsyncDistributedLock", "AsyncDistributedSemaphore", "AsyncReadWriteHandle", "AsyncReadWriteLock"}
 
 Method = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -179,10 +174,14 @@ class Form:
             if _return_annotation(node) == "None":
                 body = body.removeprefix("return ")
             result = self._quote_if_needed(blocking_type(_return_annotation(node)))
-            head = f"def {node.name}({blocking_type(ast.unparse(node.args))}) -> {result}:"
+            decorator, parameters = _property_decorator(node), blocking_type(ast.unparse(node.args))
             if _return_annotation(node) in ADVISED_RESULTS:
-                head = f"@advises\n{head}"
-            yield _property_decorator(node) + f"{head}\n" + _indent(f"{_docstring(node, by_hand)}\n{body}".lstrip())
+                decorator = "@advises\n"
+            elif node.name in ("acquire", "try_acquire") and _return_annotation(node) == "AsyncGrant | None":
+                decorator, parameters = "@rejects_unknown_keywords\n", f"{parameters}, **unknown: Never"
+                body = f"if unknown:\n    raise unknown_keyword(self.{node.name}, unknown)\n{body}"
+            head = f"{decorator}def {node.name}({parameters}) -> {result}:"
+            yield f"{head}\n" + _indent(f"{_docstring(node, by_hand)}\n{body}".lstrip())
 
     def _quote_if_needed(self, result: str) -> str:
         """Return a type in quotes if a class of the same file is in it, which may be defined further below."""

@@ -3,6 +3,7 @@
 Rule: the advice only adds words to the error that Python raises anyway, or is a warning in the log.  It changes no meaning.
 """
 
+import inspect
 import logging
 from collections.abc import Callable, Mapping
 from functools import wraps
@@ -50,17 +51,20 @@ _KEYWORDS: Mapping[str, Mapping[str, str]] = {
     "lock": _NEW_HANDLE,
     "semaphore": {**_NEW_HANDLE, "value": "write limit="},
 }
-#: By method: the advice for too many positional arguments.
-_POSITIONALS = {
-    "acquire": "write acquire(timeout=2) for acquire(True, 2)",
-    "lock": "name the options; locks don't expire, and timeout= limits the wait of a `with` statement",
-}
+#: For `lock(path, 60)`.
+_POSITIONAL_OPTIONS = "name the options; locks don't expire, and timeout= limits the wait of a `with` statement"
 
 #: The attributes of other libraries' locks, and what to write instead.
 HANDLE_ATTRIBUTES = {
     **dict.fromkeys(("extend", "reacquire", "renew", "refresh"), _NO_RENEWAL),
     **dict.fromkeys(("owned", "is_acquired"), _IS_HELD),
     "locked": "use state() of the semaphore or read-write lock to see its holders, or is_held_locally() for this handle",
+}
+#: For `with lock as grant`, where redis-py returns the lock itself.
+GRANT_ATTRIBUTES = {
+    **HANDLE_ATTRIBUTES,
+    "locked": _IS_HELD,
+    "release": "call release() on the handle, or leave the `with` statement",
 }
 READ_WRITE_ATTRIBUTES = {
     **{name: f"on the handle of read() or write(), {advice}" for name, advice in HANDLE_ATTRIBUTES.items()},
@@ -79,12 +83,12 @@ def add_advice(error: TypeError, method: Callable[..., object], keywords: Mappin
         fault = f"{method.__qualname__}() got an unexpected keyword argument {keyword!r}"
         if keyword in advice and message.startswith(fault):
             error.args = (f"{fault}: {advice[keyword]}",)  # this drops the guess of Python 3.13
-    if method.__name__ in _POSITIONALS and message.endswith(" given"):
-        error.args = (f"{message}: {_POSITIONALS[method.__name__]}",)
+    if method.__name__ == "lock" and message.endswith(" given"):
+        error.args = (f"{message}: {_POSITIONAL_OPTIONS}",)
 
 
 def advises(method: F) -> F:
-    """Decorate a blocking method with `add_advice`.  The async methods call that in the wrappers that they have anyway."""
+    """Decorate a blocking method that makes a handle with `add_advice`.  Async methods call that in wrappers that they have."""
 
     @wraps(method)
     def call(*args: Any, **kwargs: Any) -> object:
@@ -95,6 +99,24 @@ def advises(method: F) -> F:
             raise
 
     return cast(F, call)
+
+
+def rejects_unknown_keywords(method: F) -> F:
+    """Decorate a blocking acquire that passes `**unknown` to `unknown_keyword`: leave that parameter out of its signature.
+
+    The wrapper of `advises` will not do here.  A signal handler could raise in it after the acquire, and the lock would stay held.
+    """
+    signature = inspect.signature(method)
+    *known, _ = signature.parameters.values()
+    method.__signature__ = signature.replace(parameters=known)  # type: ignore[attr-defined]
+    return method
+
+
+def unknown_keyword(method: Callable[..., object], unknown: Mapping[str, object]) -> TypeError:
+    """Return the error that Python raises for the first of these keyword arguments, with advice if there is any."""
+    error = TypeError(f"{method.__qualname__}() got an unexpected keyword argument {next(iter(unknown))!r}")
+    add_advice(error, method, unknown)
+    return error
 
 
 def missing_attribute(handle: object, name: str, advice: Mapping[str, str]) -> object:
@@ -125,7 +147,7 @@ class HabitWarnings:
         """`kind`: "thread" or "task"."""
         self._warn(
             f"a second {kind} has entered %s while another one holds it: unlike threading.RLock, a handle with reentrant=True does"
-            f" not keep {kind}s apart.  Make a handle for each {kind} with client.lock()",
+            f" not keep {kind}s apart.  If they must wait for each other, make a handle for each {kind} with client.lock()",
             path,
         )
 

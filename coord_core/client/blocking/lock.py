@@ -4,11 +4,12 @@ Written by `scripts/blocking.py`: change the async classes instead.
 """
 
 from collections.abc import Sequence
+from typing import Never
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Attempt, Grant, LockHandle
 from coord_core.client.blocking.watch import Watch
-from coord_core.client.lock_habits import advises
+from coord_core.client.lock_habits import rejects_unknown_keywords, unknown_keyword
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.lock_handle import Job
 from coord_core.protocol.locks import LockBroken, LockClosure, LockParty
@@ -32,7 +33,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     `with lock as grant:` acquires and releases.
     """
 
-    @advises
+    @rejects_unknown_keywords
     def acquire(
         self,
         timeout: Seconds | None = None,
@@ -41,6 +42,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         lock_delay: Seconds | None = None,
         job: Job | None = None,
         order: Order | None = None,
+        **unknown: Never,
     ) -> Grant | None:
         """Take the lock, waiting for it in order of arrival, or by `order`.
 
@@ -77,15 +79,19 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
                 acquired, then acquire it again.
             WrongType: The path belongs to a resource of another type.
         """
+        if unknown:
+            raise unknown_keyword(self.acquire, unknown)
         return self._client.acquire(
             lambda: self._inner.acquire(timeout, blocking=blocking, lock_delay=lock_delay, job=job, order=order),
             self._inner._release_grant,
             self._to_blocking_grant,
         )
 
-    @advises
-    def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None) -> Grant | None:
+    @rejects_unknown_keywords
+    def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None, **unknown: Never) -> Grant | None:
         """Take the lock if it is free now: `acquire`, but by default without waiting."""
+        if unknown:
+            raise unknown_keyword(self.try_acquire, unknown)
         return self._client.acquire(
             lambda: self._inner.try_acquire(timeout, job=job), self._inner._release_grant, self._to_blocking_grant
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 from coord_core.client.arguments import IntLike, check_not_deferred, no_generator_function, plain_function
 from coord_core.client.blocking.bridge import Blocking, Bridge
-from coord_core.client.lock_habits import HANDLE_ATTRIBUTES, missing_attribute
+from coord_core.client.lock_habits import GRANT_ATTRIBUTES, HANDLE_ATTRIBUTES, missing_attribute
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.attempt import AsyncAttempt
 from coord_core.client.resources.lock import AsyncDistributedLock
@@ -46,6 +46,11 @@ class Grant:
 
     _inner: AsyncGrant = field(repr=False)
     _client: Bridge = field(repr=False, compare=False)
+
+    if not TYPE_CHECKING:  # type checkers would accept every name
+
+        def __getattr__(self, name: str) -> object:
+            return missing_attribute(self, name, GRANT_ATTRIBUTES)
 
     def __repr__(self) -> str:
         return f"Grant(path={self.path!r}, token={self.token}, session_id={self.session_id}, attachment_id={self.attachment_id})"

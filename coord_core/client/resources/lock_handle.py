@@ -30,7 +30,7 @@ from coord_core.client.arguments import (
     no_generator_function,
     short_repr,
 )
-from coord_core.client.lock_habits import HANDLE_ATTRIBUTES, missing_attribute
+from coord_core.client.lock_habits import GRANT_ATTRIBUTES, HANDLE_ATTRIBUTES, missing_attribute
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.handle import Handle
 from coord_core.client.runtime import callers
@@ -112,6 +112,11 @@ class AsyncGrant:
     _ask: HolderQuery = field(repr=False, compare=False)
     #: The handle's function that releases this grant at the end of a `with` block.
     _leave: GrantReleaser | None = field(default=None, repr=False, compare=False)
+
+    if not TYPE_CHECKING:  # type checkers would accept every name
+
+        def __getattr__(self, name: str) -> object:
+            return missing_attribute(self, name, GRANT_ATTRIBUTES)
 
     def is_held_locally(self) -> bool:
         """Return whether this process may assume that it still holds the lock.

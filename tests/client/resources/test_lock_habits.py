@@ -49,8 +49,6 @@ async def test_keywords_of_other_libraries_get_advice(shell: Shell) -> None:
 
 async def test_positional_arguments_of_other_libraries_get_advice(shell: Shell) -> None:
     client = shell.connect(NOWHERE)
-    with pytest.raises(TypeError, match=r"given: write acquire\(timeout=2\)"):
-        client.lock("/a").acquire(True, 2)
     with pytest.raises(TypeError, match=r"given: .*locks don't expire"):
         client.lock("/a", 60)
 
@@ -59,6 +57,8 @@ async def test_other_mistakes_keep_the_errors_of_python(shell: Shell) -> None:
     client = shell.connect(NOWHERE)
     with pytest.raises(TypeError, match=r"argument 'zzz'$"):
         client.lock("/a", zzz=1)
+    with pytest.raises(TypeError, match=r"Lock.acquire\(\) got an unexpected keyword argument 'zzz'$"):
+        client.lock("/a").acquire(zzz=1)
     with pytest.raises(TypeError, match=r"argument 'ttl'$"):
         client.value("/a", ttl=1)
     with pytest.raises(AttributeError, match=r"DistributedLock' object has no attribute 'zzz'$"):
@@ -74,6 +74,23 @@ async def test_methods_of_other_libraries_get_advice_and_stay_missing(shell: She
         assert not hasattr(handle, name)
         assert name not in dir(handle)
         assert not callable(handle)
+
+
+async def test_grant_gives_advice_too(fake: FakeCluster, shell: Shell) -> None:
+    """In redis-py, `with lock as name` binds the lock itself."""
+    grant = await shell.go(shell.connect(fake.addresses).lock("/a").acquire)
+    for name, advice in {"extend": "no renewal", "owned": "is_held_locally", "release": "on the handle"}.items():
+        with pytest.raises(AttributeError, match=rf"Grant' object has no attribute '{name}': .*{advice}"):
+            getattr(grant, name)
+    await shell.close_all()
+
+
+@SYNC_ONLY
+async def test_blocking_acquire_has_no_wrapper(shell: Shell) -> None:
+    """A signal handler could raise in a wrapper when the acquire has returned, and nobody would release the lock."""
+    for make in HANDLES.values():
+        handle = make(shell.connect(NOWHERE))
+        assert (handle.acquire.__code__.co_name, handle.try_acquire.__code__.co_name) == ("acquire", "try_acquire")
 
 
 async def test_signatures_show_only_the_real_arguments(shell: Shell) -> None:
@@ -130,7 +147,7 @@ async def test_second_thread_in_a_reentrant_handle_warns_once(fake: FakeCluster,
     for _ in range(2):
         assert await asyncio.to_thread(lock.acquire)
     (warning,) = warnings(caplog)
-    assert re.match(r"a second thread has entered /a .* Make a handle for each thread", warning)
+    assert re.match(r"a second thread has entered /a .* make a handle for each thread", warning)
     await shell.close_all()
 
 
