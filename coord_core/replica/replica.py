@@ -607,7 +607,8 @@ class Replica:
 
     def _step_messages(self) -> None:
         messages, step, accepts_entries = self._messages, self._raft.step, self._health.accepts_entries
-        if messages and messages[-1].sender == self._raft.leader_id:
+        # A health report is no sign of a leader: a node that has stepped down sends them, too.
+        if messages and messages[-1].sender == self._raft.leader_id and type(messages[-1]) is not Vitals:
             self._health.leader_silent_ticks = 0
         while messages:
             message = messages.popleft()

@@ -105,6 +105,16 @@ def test_new_node_forgets_a_silent_leader_and_warns():
     assert not lag(nodes, new)
 
 
+def test_new_node_forgets_a_leader_that_has_stepped_down():
+    nodes = GrowingCluster()
+    leader, new = nodes.elect(), nodes.add_node(new_node_identity("n4"))
+    nodes.passes = lambda message: message.to != new or has_no_entries(message)
+    nodes.wait(lambda: nodes.replicas[new].status().leader is not None)
+    for node in {1, 2, 3} - {leader}:
+        nodes.crash(node)
+    nodes.wait(lambda: nodes.facts_of(LeaderMissing, new))
+
+
 @pytest.mark.quick(6, more=40)
 @pytest.mark.parametrize("seed", range(400))
 def test_node_without_lag_has_everything_that_was_acknowledged_before_its_start(seed):
