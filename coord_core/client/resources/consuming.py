@@ -398,8 +398,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
     def _error_for(self, lost: _Batch) -> CoordError:
         path = self._source.full_path
         if lost.number != self._number:
-            return NotFound(f"messages were not committed: {path} was deleted after they were read")
-        return NotHolder(f"messages were not committed, and can come again: this process was no longer the consumer of {path}")
+            return NotFound(f"messages can no longer be committed: {path} was deleted after they were read")
+        return NotHolder(f"messages can no longer be committed, and can come again: this process had lost its group of {path}")
 
     async def _give_up_batch(self) -> None:
         """Let the messages that were read after a loss come again, because the caller may roll back its whole batch."""
@@ -562,6 +562,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     async def _fetch_or_wait(self, *, return_if_idle: bool = False) -> Feed | None:
         """Make progress towards the next message.  `return_if_idle`: return an idle feed instead of waiting for it."""
+        feed = None
         try:
             feed = await self._send_requests()
             if feed is None:
@@ -573,7 +574,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
             else:
                 await self._receive_notification(feed)
         except SessionClosed:
-            raise
+            # Another task's `commit` closes the feed if it finds the group lost.  That does not end the subscription.
+            if self._closed or feed in (None, self._feed, self._vacancies):
+                raise
         except (RetryableError, OutcomeUnknown):
             await asyncio.sleep(RETRY_DELAY_S)
         except (LostError, NotHolder, NotFound):
@@ -730,6 +733,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
     async def _fetch_messages(self) -> bool:
         """Fetch once; return whether there were any messages."""
         fetched = await self._source.fetch(self._start)
+        if not self._is_consumer:  # another task's `commit` has found the group lost meanwhile
+            return True
         if not fetched.number:
             return False
         if self._number and fetched.number != self._number:

@@ -8,7 +8,7 @@ import pytest
 
 from coord_core import LostError, NotFound, NotHolder, OutcomeUnknown, OutgoingMessage
 from tests.client.interrupting import interrupt_wait
-from tests.client.shells import SyncShell
+from tests.client.shells import ASYNC_ONLY, SyncShell
 from tests.client.topic_calls import close, next_of
 from tests.support.waiting import until_async
 
@@ -245,6 +245,41 @@ async def test_commit_reports_messages_that_another_consumer_has_committed(scene
     with pytest.raises(NotHolder):
         await scene.shell.go(scene.messages.commit)
     assert await scene.read_offsets(1) == [offset]
+
+
+@ASYNC_ONLY
+async def test_task_that_waits_for_a_message_goes_on_if_another_task_commits_in_vain(scene):
+    await lose_batch(scene)
+    await scene.shell.go(scene.topic.commit, GROUP, 2)
+    await scene.release()
+    assert await scene.read_offsets(1) == [2]
+    assert await scene.read() is None
+    waiting = asyncio.ensure_future(anext(scene.messages))
+    await until_async(scene.messages._fetching.locked)
+    with pytest.raises(NotHolder):
+        await scene.messages.commit()
+    assert (await waiting).offset == 2
+
+
+@ASYNC_ONLY
+async def test_fetch_that_is_under_way_is_dropped_if_another_task_commits_in_vain(scene):
+    await lose_batch(scene)
+    await scene.shell.go(scene.topic.commit, GROUP, 2)
+    await scene.release()
+    assert await scene.read_offsets(1) == [2]
+    await scene.publish()
+    source = scene.messages._source
+    fetch = source.fetch
+
+    async def fetch_and_commit(start):
+        source.fetch = fetch
+        fetched = await fetch(start)
+        with pytest.raises(NotHolder):
+            await scene.messages.commit()
+        return fetched
+
+    source.fetch = fetch_and_commit
+    assert (await anext(scene.messages)).offset == 2
 
 
 async def test_closing_does_not_report_a_lost_batch(scene):
