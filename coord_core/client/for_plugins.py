@@ -55,4 +55,4 @@ def gather(client: "Client", calls: Callable[[AsyncClient], Iterable[Awaitable[A
 
 async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> "TopicFetched":
     """Fetch one batch of a topic's records, with its first and next offset."""
-    return await topic._fetch(start, records_max)
+    return await topic._fetch(start, None, records_max)
