@@ -49,7 +49,7 @@ class Topic:
             raise NotFound("the topic was deleted")
         self.commits.append(offset)
 
-    async def fetch(self, start: int, ago_ms: int | None) -> Fetched[str]:
+    async def fetch(self, start: int) -> Fetched[str]:
         return Fetched(self.number, [(offset, f"{self.number}/{offset}") for offset in range(start, 5)], 5, 5)
 
     def message(self, record: TopicRecord) -> str:
