@@ -170,7 +170,7 @@ class Form:
             yield f"def __iter__(self) -> {blocking_type(_return_annotation(node))}:\n    {ast.unparse(node.body[-1])}"
         elif node.name[0] != "_":
             by_hand = BY_HAND.get((self._node.name, node.name))
-            body = f"return by_hand.{node.name}(self, {_forwarded_arguments(node.args)})" if by_hand else self._body(node)
+            body = _call_by_hand(node, by_hand) if by_hand else self._body(node)
             if _return_annotation(node) == "None":
                 body = body.removeprefix("return ")
             result = self._quote_if_needed(blocking_type(_return_annotation(node)))
@@ -219,6 +219,14 @@ class Form:
             each for each in self._node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef) and each.name == other
         )
         return ", ".join(each.arg for each in method.args.args[1:] if each.arg in {given.arg for given in node.args.args})
+
+
+def _call_by_hand(node: Method, by_hand: ast.FunctionDef) -> str:
+    """Return the statement that calls the function of `by_hand` for a method."""
+    call, result = f"by_hand.{node.name}(self, {_forwarded_arguments(node.args)})", _return_annotation(by_hand)
+    if result in BLOCKING_CLASSES:
+        return f"return {BLOCKING_CLASSES[result][0]}(self._client, {call})"
+    return f"return {call}"
 
 
 def _undo_method_name(node: Method) -> str:

@@ -2,7 +2,8 @@
 
 `scripts/blocking.py` reads this file.  A function belongs to the method of the same name, in the class that the type of its first
 parameter names.  The generated method passes on `self` and its arguments.  If the function has a docstring, the method gets that
-one instead of the docstring of the async method.
+one instead of the docstring of the async method.  If it returns an async class, the method returns the blocking form of that: the
+generated modules import this one, so it cannot import them.
 """
 
 from collections.abc import Callable
@@ -12,12 +13,11 @@ from coord_core.client.arguments import ResourcePath, Seconds, check_not_deferre
 from coord_core.client.blocking.base_client import BaseClient
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.leadership import Leadership
-from coord_core.client.blocking.remote_calls import RemoteMember
 from coord_core.client.resources import catalog
 from coord_core.client.resources.election import AsyncDistributedLeaderElection
 from coord_core.client.resources.group import AsyncDistributedMembershipGroup, AsyncJoinedMember
 from coord_core.client.resources.listeners import Listener
-from coord_core.client.resources.remote_calls import AsyncScheduledWork
+from coord_core.client.resources.remote_calls import AsyncRemoteMember, AsyncScheduledWork
 from coord_core.client.resources.topic import AsyncDistributedTopic
 from coord_core.client.resources.topic_data import From, TopicMessage
 from coord_core.protocol.groups import GroupMember
@@ -93,8 +93,8 @@ def on_election(
 
 def member(
     group: Blocking[AsyncDistributedMembershipGroup], member: GroupMember | Blocking[AsyncJoinedMember] | int
-) -> RemoteMember:
-    return RemoteMember(group._client, group._inner.member(member._inner if isinstance(member, Blocking) else member))
+) -> AsyncRemoteMember:
+    return group._inner.member(member._inner if isinstance(member, Blocking) else member)
 
 
 def on_join(group: Blocking[AsyncDistributedMembershipGroup], listener: Listener[GroupMember]) -> Callable[[], None]:

@@ -165,7 +165,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
         Args:
             member: From `members()`, a change, or `join`; or its number.
         """
-        return by_hand.member(self, member)
+        return RemoteMember(self._client, by_hand.member(self, member))
 
     def members(self) -> Sequence[GroupMember]:
         """Return the members, in the order in which they joined.
