@@ -225,6 +225,59 @@ async def test_leader_that_resigns_in_its_own_body_is_replaced_only_at_its_end(n
 
 
 @ASYNC_ONLY
+async def test_resign_that_is_cancelled_as_the_body_ends_leaves_no_work_for_close(node, shell, caplog):
+    client, entered = shell.connect(node), asyncio.Event()
+    election = client.election("/x")
+
+    async def body():
+        try:
+            entered.set()
+            await asyncio.Event().wait()
+        finally:
+            resigning.cancel()
+
+    leading = asyncio.ensure_future(election.run(body))
+    await entered.wait()
+    resigning = asyncio.ensure_future(election.resign())
+    with pytest.raises(LeadershipLost, match="has resigned"):
+        await leading
+    assert resigning.cancelled()
+    await client.close(grace=0)
+    assert "still runs" not in caplog.text
+
+
+@ASYNC_ONLY
+async def test_resign_that_did_not_wait_takes_effect_when_the_elected_task_ends(node, shell):
+    election, rival = shell.connect(node, "/test?ttl=5m").election("/x"), shell.connect(node).election("/x")
+    candidacy, elected, may_end = await election.enter(reports_end=True), asyncio.Event(), asyncio.Event()
+
+    async def work():
+        await candidacy.wait_elected()
+        elected.set()
+        await may_end.wait()
+
+    working = asyncio.ensure_future(work())
+    await elected.wait()
+    standby = await rival.enter()
+    await election.resign(grace=0)
+    assert (await rival.leader()).candidate == candidacy.candidate
+    may_end.set()
+    await working
+    assert await standby.wait_elected(TIMEOUT_S)
+
+
+@ASYNC_ONLY
+async def test_leader_that_resigns_and_closes_in_its_own_body_is_replaced_only_at_its_end(node, shell):
+    client, rival = shell.connect(node), shell.connect(node).election("/x")
+    election = client.election("/x")
+    async with election.lead() as leading:
+        await election.resign()
+        await client.close(grace=0)
+        assert await rival.is_leader(leading.epoch)
+    assert await (await rival.enter()).wait_elected(TIMEOUT_S)
+
+
+@ASYNC_ONLY
 async def test_candidate_that_waits_for_its_own_election_resigns_at_once(node, shell):
     election = shell.connect(node).election("/x")
     await (await election.enter(reports_end=True)).wait_elected()

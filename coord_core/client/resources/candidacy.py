@@ -10,6 +10,7 @@ from coord_core.client.arguments import Seconds, timeout_seconds
 from coord_core.client.forms import ends
 from coord_core.client.resources.feed import Feed, end
 from coord_core.client.runtime import callers
+from coord_core.client.runtime.work import ThreadJobs
 from coord_core.client.session.effects import SessionState
 from coord_core.client.session.subscriptions import StateDelivered
 from coord_core.client.tricks.with_statement import INTERRUPTIONS
@@ -194,7 +195,9 @@ class AsyncCandidacy:
     def _ask_work_to_stop(self) -> "asyncio.Future[None] | None":
         """End the candidacy locally.  Return the end of the work that needs the leadership; None: there is none."""
         is_own = self._end_error is None and self._work.is_run_by_caller(self._work_key)
-        self._was_given_up |= is_own and self._has_body
+        if is_own and self._has_body:
+            self._was_given_up = True
+            self._start_work(None)  # the body goes on, even if its task or thread calls `close` next
         self._end_locally()
         # A body goes on after the call, which may come from a signal handler.  Other callers know that their work has ended.
         works = self._work.runs(self._work_key) and (self._has_body or not is_own)
@@ -207,6 +210,12 @@ class AsyncCandidacy:
                 _, self._resignation = self._client.driver().submit(ElectionResign(self._full_path, self.candidate))
                 self._resignation.add_done_callback(lambda answer: answer.cancelled() or answer.exception())
 
+    def _resign_after_threads(self, threads: ThreadJobs) -> None:
+        """The body has ended.  The threads that it has started are the leader's work now."""
+        work = asyncio.ensure_future(threads.wait())
+        self._work.add_until(self._work_key, self._full_path, work)
+        self._resign_after(work)
+
     def _resign_after(self, work: "asyncio.Future[Any]") -> None:
         """Resign when the work has ended, or after one TTL."""
 
@@ -216,7 +225,6 @@ class AsyncCandidacy:
                 self._resign_soon()
 
         self._end_locally()
-        self._work.add_until(self._work_key, self._full_path, work)
         asyncio.get_running_loop().call_later(self._client.session.ttl, give_up)
         work.add_done_callback(lambda _: self._resign_soon())
 

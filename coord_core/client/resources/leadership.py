@@ -172,7 +172,7 @@ class AsyncLeadership:
         lost = lost_error(self._candidacy, self._epoch) if is_lost else None
         self._threads.leave()
         if error is not None and self._threads.are_running():
-            self._candidacy._resign_after(asyncio.ensure_future(self._threads.wait()))
+            self._candidacy._resign_after_threads(self._threads)
         else:
             await leave(self._candidacy, error)
         if lost is not None:
