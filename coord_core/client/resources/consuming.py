@@ -26,6 +26,7 @@ from coord_core.client.arguments import Seconds, timeout_seconds
 from coord_core.client.resources.consumer_group import Position, Sharing
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.listeners import is_inside
+from coord_core.client.resources.missed import MissedMessages
 from coord_core.client.resources.retries import Retries
 from coord_core.client.resources.topic_data import From, parse_start, time_of
 from coord_core.client.runtime.nested_calls import Blocked
@@ -69,9 +70,6 @@ INTERRUPTED_CLOSE_TIMEOUT_S = 0.5
 
 #: How long closing waits for a listener to finish its message.
 LISTENER_TIMEOUT_S = 2.0
-
-#: How many ranges of missed messages a consumer remembers, so that it does not count them again.
-GAPS_MAX = 100
 
 
 class Fetched(NamedTuple, Generic[M]):
@@ -175,9 +173,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         # The offset after the last processed message, if it is not committed yet.
         self._processed_offset: int | None = None
         self.missed = 0
-        self._missed_uncommitted = 0
-        # The offsets of this topic that `missed` has counted.  A group's consumer meets them again if it loses the group.
-        self._gaps: deque[range] = deque(maxlen=GAPS_MAX)
+        self._missed_messages = MissedMessages()
         # When to commit next while fetched messages are left, by the loop's clock.
         self._commit_at_s = 0.0
         # This lock serializes the fetches of tasks and threads that share the subscription. Otherwise each would get all messages.
@@ -648,7 +644,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             self._lost = _Batch(self._number, range(self._committed_offset, returned))
         self._is_consumer = False
         self._current_message = self._processed_offset = None
-        self._missed_uncommitted = 0
+        self._missed_messages.uncommitted = 0
         self._buffer.clear()
 
     async def _try_to_become_consumer(self) -> Feed | None:
@@ -701,7 +697,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._source.sharing.consumers.add(self)
         self._is_consumer, self._claimed_by = True, self._source.driver().session.attachment_id
         if position.number != self._number:
-            self._gaps.clear()
+            self._missed_messages.forget_gaps()
         self._number, self._start, self._ago_ms = *position, None
         self._committed_offset = position.offset
         self._commit_at_s = asyncio.get_running_loop().time() + COMMIT_INTERVAL_S
@@ -718,10 +714,10 @@ class Consumer(AsyncIterator[M], Generic[M]):
         done = self._processed_offset
         if done is None or not (self._commits or by_hand):
             return
-        # The cluster itself counts the deleted messages after the committed offset.
-        missed_later = sum(len(gap) for gap in self._gaps if gap.start >= done)
-        await self._source.commit(done, max(0, self._missed_uncommitted - missed_later))
-        self._committed_offset, self._missed_uncommitted = done, missed_later
+        missed = self._missed_messages.split_at(done)
+        await self._source.commit(done, missed.before)
+        self._committed_offset = done
+        self._missed_messages.uncommitted = missed.after
         if self._processed_offset == done:  # the caller may have processed more messages meanwhile
             self._processed_offset = None
 
@@ -752,12 +748,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         return bool(self._buffer)
 
     def _record_missed(self, gap: range) -> None:
-        count = len(gap)
-        while self._gaps and self._gaps[-1].stop > gap.start:
-            counted = self._gaps.pop()
-            count -= counted.stop - max(counted.start, gap.start)
-        self._gaps.append(gap)
-        self._missed_uncommitted += len(gap)
+        count = self._missed_messages.add(gap)
         self.missed += count
         if count:
             logger.warning("%d messages of %s were deleted by its retention before they were read", count, self._source.full_path)
@@ -845,7 +836,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             self._drop_claim()
         self._start, self._ago_ms, self._number, self._end = 0, None, 0, 0
         self._notifications = deque((0, item) for _, item in self._notifications)
-        self._gaps.clear()
+        self._missed_messages.forget_gaps()
 
     def _acknowledge_notifications(self) -> None:
         """Acknowledge notifications whose messages are all processed, so that publishers do not wait longer."""
