@@ -72,7 +72,7 @@ EXTRA_IMPORTS = {
     "BlockingContext": f"{PACKAGE}.blocking.bridge",
     "BaseClient": f"{PACKAGE}.blocking.base_client",
     "by_hand": f"{PACKAGE}.blocking",
-    **dict.fromkeys(("advises", "rejects_unknown_keywords", "unknown_keyword"), f"{PACKAGE}.lock_habits"),
+    **dict.fromkeys(("advises", "hides_catch_all", "unknown_keyword"), f"{PACKAGE}.lock_habits"),
     "Never": "typing",
 }
 #: The results of the methods that make a lock's handle.  Their errors for unknown arguments get advice, like those of acquires.
@@ -178,7 +178,7 @@ class Form:
             if _return_annotation(node) in ADVISED_RESULTS:
                 decorator = "@advises\n"
             elif node.name in ("acquire", "try_acquire") and _return_annotation(node) == "AsyncGrant | None":
-                decorator, parameters = "@rejects_unknown_keywords\n", f"{parameters}, **unknown: Never"
+                decorator, parameters = "@hides_catch_all\n", f"{parameters}, **unknown: Never"
                 body = f"if unknown:\n    raise unknown_keyword(self.{node.name}, unknown)\n{body}"
             head = f"{decorator}def {node.name}({parameters}) -> {result}:"
             yield f"{head}\n" + _indent(f"{_docstring(node, by_hand)}\n{body}".lstrip())

@@ -101,7 +101,7 @@ def advises(method: F) -> F:
     return cast(F, call)
 
 
-def rejects_unknown_keywords(method: F) -> F:
+def hides_catch_all(method: F) -> F:
     """Decorate a blocking acquire that passes `**unknown` to `unknown_keyword`: leave that parameter out of its signature.
 
     The wrapper of `advises` will not do here.  A signal handler could raise in it after the acquire, and the lock would stay held.

@@ -9,7 +9,7 @@ from typing import Never
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Attempt, Grant, LockHandle
 from coord_core.client.blocking.watch import Watch
-from coord_core.client.lock_habits import rejects_unknown_keywords, unknown_keyword
+from coord_core.client.lock_habits import hides_catch_all, unknown_keyword
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.lock_handle import Job
 from coord_core.protocol.locks import LockBroken, LockClosure, LockParty
@@ -33,7 +33,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     `with lock as grant:` acquires and releases.
     """
 
-    @rejects_unknown_keywords
+    @hides_catch_all
     def acquire(
         self,
         timeout: Seconds | None = None,
@@ -87,7 +87,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
             self._to_blocking_grant,
         )
 
-    @rejects_unknown_keywords
+    @hides_catch_all
     def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None, **unknown: Never) -> Grant | None:
         """Take the lock if it is free now: `acquire`, but by default without waiting."""
         if unknown:

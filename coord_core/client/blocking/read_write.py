@@ -8,13 +8,7 @@ from typing import TYPE_CHECKING, Never
 from coord_core.client.arguments import IntLike, Seconds
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
-from coord_core.client.lock_habits import (
-    READ_WRITE_ATTRIBUTES,
-    advises,
-    missing_attribute,
-    rejects_unknown_keywords,
-    unknown_keyword,
-)
+from coord_core.client.lock_habits import READ_WRITE_ATTRIBUTES, advises, hides_catch_all, missing_attribute, unknown_keyword
 from coord_core.client.resources.read_write import AsyncReadWriteHandle, AsyncReadWriteLock
 from coord_core.protocol.read_write import ReadWriteState
 
@@ -81,7 +75,7 @@ class ReadWriteHandle(LockHandle[AsyncReadWriteHandle]):
         """True for a writer, which excludes everyone else. False for a reader, which excludes writers."""
         return self._inner.writes
 
-    @rejects_unknown_keywords
+    @hides_catch_all
     def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True, **unknown: Never) -> Grant | None:
         """Take the lock, waiting for it in order of arrival.
 
@@ -105,7 +99,7 @@ class ReadWriteHandle(LockHandle[AsyncReadWriteHandle]):
             lambda: self._inner.acquire(timeout, blocking=blocking), self._inner._release_grant, self._to_blocking_grant
         )
 
-    @rejects_unknown_keywords
+    @hides_catch_all
     def try_acquire(self, timeout: Seconds = 0, **unknown: Never) -> Grant | None:
         """Take the lock if that is possible now: `acquire`, but by default without waiting."""
         if unknown:

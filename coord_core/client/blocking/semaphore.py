@@ -8,7 +8,7 @@ from typing import Never
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
-from coord_core.client.lock_habits import rejects_unknown_keywords, unknown_keyword
+from coord_core.client.lock_habits import hides_catch_all, unknown_keyword
 from coord_core.client.resources.lock_handle import Job
 from coord_core.client.resources.semaphore import AsyncDistributedSemaphore
 from coord_core.protocol.semaphores import SemaphoreParty, SemaphoreState
@@ -41,7 +41,7 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         """The number of permits that it takes at a time."""
         return self._inner.permits
 
-    @rejects_unknown_keywords
+    @hides_catch_all
     def acquire(
         self,
         timeout: Seconds | None = None,
@@ -79,7 +79,7 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
             self._to_blocking_grant,
         )
 
-    @rejects_unknown_keywords
+    @hides_catch_all
     def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None, **unknown: Never) -> Grant | None:
         """Take permits if they are free now: `acquire`, but by default without waiting."""
         if unknown:
