@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import re
 
 import pytest
 from coord_airflow.compat import AIRFLOW, OPERATORS, WATCHERS
@@ -16,14 +17,19 @@ except ModuleNotFoundError:  # Airflow 3.1 and older
 __all__ = [
     "DagBag",
     "close_async_connections",
+    "for_this_airflow",
     "has_form",
     "keep_api_server",
     "marks_of",
+    "needs_batching",
+    "needs_gated_schedules",
     "needs_loops",
     "needs_watchers",
     "sync_bag_to_db",
 ]
 
+needs_batching = pytest.mark.skipif(AIRFLOW < (3, 4), reason="this Airflow has no `batch_asset_events`")
+needs_gated_schedules = pytest.mark.skipif(AIRFLOW < (3, 4), reason="this Airflow has no `AssetAndTimeSchedule`")
 needs_loops = pytest.mark.skipif(AIRFLOW < (3, 4), reason="this Airflow has no task loops")
 needs_watchers = pytest.mark.skipif(AIRFLOW < WATCHERS, reason="this Airflow has no asset watchers that confirm their events")
 has_form = pytest.mark.skipif(AIRFLOW < (3, 2), reason="this Airflow has no form with the fields of a provider")
@@ -31,7 +37,16 @@ has_form = pytest.mark.skipif(AIRFLOW < (3, 2), reason="this Airflow has no form
 
 def marks_of(dag_file: str) -> list[pytest.MarkDecorator]:
     """Return the marks of a test that runs this DAG file."""
+    if "AssetTriggeredTimetable" in dag_file:
+        return [needs_batching]
     return [needs_watchers] if "triggers.watch" in dag_file else []
+
+
+def for_this_airflow(dag_file: str) -> str:
+    """Follow the comment that tells users of Airflow 3.3 to leave a line out."""
+    if AIRFLOW >= (3, 4):
+        return dag_file
+    return re.sub(r".*# On Airflow 3\.3, leave this line out\.\n", "", dag_file)
 
 
 def close_async_connections() -> None:

@@ -40,6 +40,10 @@ class MustNotRun:
     is_pending: bool = False
     #: Whether this run asks a standby for finished work.  It may be a late copy of the request that the leader has got.
     is_repeat: bool = False
+    #: Whether the work is left to a different run of another deployment, which does not get this run's asset events.
+    is_elsewhere: bool = True
+    #: Whether this run has asset events that no other deployment has, so that it must fail instead of being skipped.
+    has_local_events: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +88,8 @@ class LeaderCheck:
             return outdated
         if is_ours:
             return leader
-        must_not_run = MustNotRun(f"{leader.owner.label} leads {self.election}, not {'this run' if self.stands else self.member}")
+        why = f"{leader.owner.label} leads {self.election}, not {'this run' if self.stands else self.member}"
+        must_not_run = MustNotRun(why, is_elsewhere=not self.stands)
         if not self.patient:
             return must_not_run
         report(f"{must_not_run.why}; waiting")
@@ -254,7 +259,18 @@ class LeaderCheck:
             "failed": f", which has failed.  Clear that run, and {follow} after its success.  Or {free}",
         }.get(outcome, f".  To repeat it, {free}")
         why = f"another DAG run has claimed this interval: {self.claim} belongs to {owner}{advice}"
-        return MustNotRun(why, is_claimed=True, fails=outcome == "failed", is_pending=outcome == "running")
+        return MustNotRun(
+            why,
+            is_claimed=True,
+            fails=outcome == "failed",
+            is_pending=outcome == "running",
+            is_elsewhere=claim.deployment != self.member and not self._is_copy_of(claim.run_id),
+        )
+
+    def _is_copy_of(self, run_id: str) -> bool:
+        """Return whether this run is known to come from a copy of that run's database.  Such a run id has a random part."""
+        _, _, own_run_id = json.loads(self.claimant)
+        return run_id == own_run_id and run_id.startswith("asset_triggered__")
 
 
 def record_outcome(client: "Client", hint: Mapping[str, Any], has_succeeded: bool, ended_at: float) -> None:

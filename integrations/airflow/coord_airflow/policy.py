@@ -1,11 +1,11 @@
 """`leader_only`: a cluster policy that makes a whole Airflow deployment active or standby, without a change to its DAGs."""
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from coord_airflow.default_args import TO_RUN, inheriting_little
-from coord_airflow.internals import is_a
+from coord_airflow.watchers import topic_watchers
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -57,10 +57,7 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
 
 def _warn_of_watchers(dag: Any, election: str) -> None:
     """Log a warning for each asset watcher that would also take a topic's messages in a standby."""
-    assets = [getattr(dag.timetable, "asset_condition", None)]
-    for task in dag.tasks:
-        assets += [task.inlets, task.outlets]
-    names = {watcher.name for watcher in _find_watchers(assets) if _lacks_election(watcher.trigger)}
+    names = {watcher.name for watcher in topic_watchers(dag) if watcher.election is None}
     for name in sorted(names):
         logger.warning(
             "the asset watcher %s of the DAG %s also takes messages in a standby, where their runs fail:"
@@ -69,22 +66,3 @@ def _warn_of_watchers(dag: Any, election: str) -> None:
             dag.dag_id,
             election,
         )
-
-
-def _find_watchers(assets: Iterable[Any]) -> Iterator[Any]:
-    """Yield the watchers of assets, also within lists and conditions such as `a | b`."""
-    from airflow.sdk import Asset, AssetAll, AssetAny
-
-    for asset in assets:
-        if isinstance(asset, list | tuple):
-            yield from _find_watchers(asset)
-        elif isinstance(asset, AssetAll | AssetAny):
-            yield from _find_watchers(asset.objects)
-        elif isinstance(asset, Asset):
-            yield from asset.watchers
-
-
-def _lacks_election(trigger: Any) -> bool:
-    if is_a(type(trigger), "MessageQueueTrigger"):
-        return trigger.scheme == "coord" and trigger.kwargs.get("election") is None
-    return is_a(type(trigger), "TopicEventTrigger") and getattr(trigger, "election", None) is None

@@ -11,7 +11,8 @@ each sensor before it (`coord_airflow.plugins.sections` arranges that):
     another deployment has passed it           the same: Airflow's database is a copy
 
 A task that works can start other runs, through an asset or a `TriggerDagRunOperator`.  Only this deployment has those, so the task
-writes a marker to the cluster that lets them pass their sensors after a take-over.
+writes a marker to the cluster that lets them pass their sensors after a take-over.  The marker also keeps a run with the task's
+asset event from being skipped.
 
 Rule: a teardown whose setup is before the sensor is not checked, because the setup has worked.
 """
@@ -91,8 +92,14 @@ def skip_guarded(ti: Any, *, only_without_process: bool) -> None:
 
 def marker_paths(election: str, member: str, run: Any) -> list[str]:
     """Return the paths of the markers that hold an epoch if a task started this run after it had passed a sensor."""
-    sources = [(each.source_dag_id, each.source_run_id, each.source_task_id) for each in run.consumed_asset_events]
-    return [_triggered_run_marker_path(election, member, source) for source in dict.fromkeys([(run.dag_id, run.run_id), *sources])]
+    return [_triggered_run_marker_path(election, member, (run.dag_id, run.run_id)), *event_marker_paths(election, member, run)]
+
+
+def event_marker_paths(election: str, member: str, run: Any) -> list[str]:
+    """Return the paths of the markers of the tasks whose asset events this run has consumed."""
+    events = [event for event in run.consumed_asset_events if event.source_task_id is not None]
+    sources = dict.fromkeys((event.source_dag_id, event.source_run_id, event.source_task_id) for event in events)
+    return [_triggered_run_marker_path(election, member, source) for source in sources]
 
 
 def _triggered_run_marker_path(election: str, member: str, source: tuple[str, ...]) -> str:

@@ -1,5 +1,6 @@
 """A DAG with a `LeaderSensor`, and candidates for its election."""
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -10,6 +11,8 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.sensors.leader import LeaderSensor
 
 import coord_core
+from coord_core.client.operators import airflow_claims
+from tests.coord_airflow.leader.sensors import Sensor
 
 WAIT_MODES = pytest.mark.parametrize("how", [{}, {"deferrable": True}], ids=["poke", "deferrable"])
 
@@ -36,3 +39,19 @@ def campaign(client: coord_core.Client) -> Iterator[Callable[..., coord_core.Can
             return agent.election("/leader").enter()
 
         yield campaign
+
+
+def free(sensor: Sensor) -> None:
+    async def call() -> None:
+        async with await CoordHook().aopen() as client:
+            assert await airflow_claims.free_claim(client, sensor.sensor.claim)
+
+    asyncio.run(call())
+
+
+@pytest.fixture
+def eu(campaign: Any) -> coord_core.Candidacy:
+    """The leader.  When it resigns, "us" takes over."""
+    leader = campaign("eu")
+    campaign("us")
+    return leader

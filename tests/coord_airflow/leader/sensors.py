@@ -19,7 +19,8 @@ class Sensor:
     def __init__(self, member: str, dag: DAG, run: dict[str, Any], task_id: Any = "a", **options: Any) -> None:
         self.xcoms: dict[str, Any] = {}
         self.context = task_context(dag_id=dag.dag_id, run_id=run["run_id"], id=task_id, xcom_push=self.xcoms.__setitem__)
-        self.context |= {"dag": dag, "dag_run": SimpleNamespace(dag_id=dag.dag_id, **run)}
+        events = options.pop("events", [])
+        self.context |= {"dag": dag, "dag_run": SimpleNamespace(dag_id=dag.dag_id, consumed_asset_events=events, **run)}
         self.sensor = LeaderSensor(**{"task_id": "leads", "election": "/leader", "member": member, "claim": True, **options})
         self.sensor._inspect_dag_run(self.context)
         self.why = ""
@@ -69,7 +70,7 @@ class Requested(Sensor):
         **options: Any,
     ) -> None:
         now = pendulum.now("UTC")
-        run = {"run_id": run_id, "run_type": kind, "clear_number": cleared, "consumed_asset_events": []}
+        run = {"run_id": run_id, "run_type": kind, "clear_number": cleared}
         run["start_date"] = now.add(minutes=started)
         uuid7 = uuid.UUID(f"{now.add(minutes=created).int_timestamp * 1000:012x}70008{'0' * 15}")
         super().__init__(member, DAG("d", schedule="@daily"), run, uuid7, **options)

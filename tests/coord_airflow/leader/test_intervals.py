@@ -37,9 +37,8 @@ BY_CALENDAR = [
 
 def run_at(due: Any, run_type: str = "scheduled", run_id: str = "") -> Any:
     run_id = run_id or f"{run_type}__{due.in_timezone('UTC').isoformat()}"
-    return SimpleNamespace(
-        dag_id="d", run_id=run_id, run_type=run_type, run_after=due, logical_date=due, data_interval_start=due, clear_number=0
-    )
+    times = dict.fromkeys(("run_after", "logical_date", "data_interval_start"), due)
+    return SimpleNamespace(dag_id="d", run_id=run_id, run_type=run_type, clear_number=0, consumed_asset_events=[], **times)
 
 
 def first_scheduled_runs(timetable: Any, now: Any, catchup: bool, monkeypatch: pytest.MonkeyPatch) -> list[Any]:

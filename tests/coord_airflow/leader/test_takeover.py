@@ -10,14 +10,13 @@ import pytest
 from airflow.models.taskinstance import uuid7
 from airflow.sdk import DAG
 from coord_airflow.compat import TaskDeferred
-from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import creation_time
 from coord_airflow.standby import marker_paths
 
 import coord_core
 from coord_core.client.operators import airflow_claims
-from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture
-from tests.coord_airflow.leader.sensors import Requested, Scheduled, Sensor
+from tests.coord_airflow.leader.deployments import campaign, eu, free  # noqa: F401 -- fixtures
+from tests.coord_airflow.leader.sensors import Requested, Scheduled
 from tests.coord_airflow.lock_tasks import task_context
 from tests.coord_airflow.triggerer import Triggerer
 
@@ -26,22 +25,6 @@ from tests.coord_airflow.triggerer import Triggerer
 #: In the future, so that no interval is older than the first claim.
 DAYS = [pendulum.today("UTC").add(days=days) for days in range(2, 8)]
 OLD, NEW = DAYS[:2]
-
-
-def free(sensor: Sensor) -> None:
-    async def call() -> None:
-        async with await CoordHook().aopen() as client:
-            assert await airflow_claims.free_claim(client, sensor.sensor.claim)
-
-    asyncio.run(call())
-
-
-@pytest.fixture
-def eu(campaign: Any) -> coord_core.Candidacy:
-    """The leader.  When it resigns, "us" takes over."""
-    leader = campaign("eu")
-    campaign("us")
-    return leader
 
 
 @pytest.mark.parametrize("schedule", ["@daily", timedelta(days=1)], ids=["cron", "delta"])

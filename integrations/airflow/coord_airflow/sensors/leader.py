@@ -7,7 +7,8 @@ worker to the triggerer and back.
 `coord_airflow.leader_check` decides whether a run waits, continues, or leaves the work to another one.
 `coord_airflow.standby` stops the tasks after a sensor that has not passed.
 
-Rule: a standby skips a run only if another deployment can do its work.  If none can, the run fails.
+Rule: a standby skips a run only if another deployment can do its work.  If none can, the run fails.  That includes a run with
+*local events*: asset events of a watcher with an election, or of a task that has passed a sensor here.
 """
 
 import asyncio
@@ -39,8 +40,9 @@ from coord_airflow.mapping import partial_with_path
 from coord_airflow.runs.lease import end_record_path
 from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, label_of, one_of
-from coord_airflow.standby import STARTED, marker_paths, skip_guarded
+from coord_airflow.standby import STARTED, event_marker_paths, marker_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
+from coord_airflow.watchers import has_event_of_elected_watcher
 from coord_core.aliases import released_names
 from coord_core.errors import CoordError, InvalidRequest, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escaped
@@ -82,7 +84,8 @@ class LeaderSensor(HoldLimit, Interruptible):
     `claim_ttl` seconds, in all deployments.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
     In another deployment, a run waits for the owner's end, and fails if the owner has failed or if this deployment takes over.
     A backfill or a trigger that repeats a run of the former leader fails.  With True and without `catchup`, so does an unclaimed
-    interval after another deployment has run a later one.
+    interval after another deployment has run a later one.  A run is never left to another deployment if it has an asset event
+    of a topic watcher with an `election`, or of a task that has passed its sensor here: it fails instead.
 
     `unscheduled_timeout`: seconds after which a run that no timetable has started fails in a standby, because the leader may not
     have that run.  None: all deployments have such runs, so treat them as scheduled ones.  A run that was started by a task that
@@ -142,6 +145,9 @@ class LeaderSensor(HoldLimit, Interruptible):
         # Whether this may be the only deployment that can execute this DAG run.  Other deployments may not have the run, or may
         # have skipped it already.
         self._is_only_run = False
+        # The DAG and its run, from the context.
+        self._run_dag: Any = None
+        self._dag_run: Any = None
         # The DAG run, unless it is a scheduled run.  An unscheduled run may have been triggered by a task of this deployment.
         self._unscheduled_run: Any = None
         # The path from the argument `claim`, exactly as rendered.  Earlier releases recorded claimed schedule intervals under that
@@ -168,6 +174,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Check the rendered arguments, and find out what kind of run this is."""
         self.election = text("election", self.election)
         self.member = optional_text("member", self.member or None)
+        self._run_dag, self._dag_run = context["dag"], context["dag_run"]
         claims_interval = self.claim is True
         self._render_claim(context["dag"], context["dag_run"])
         self._classify_run(context, claims_interval=claims_interval)
@@ -359,9 +366,13 @@ class LeaderSensor(HoldLimit, Interruptible):
         self._awaits_outcome = answer.is_pending and self.on_not_leader == "wait"
         can_take_over = self.scope == "deployment" and not answer.is_claimed
         awaits_takeover = can_take_over and time.time() < self._standby_deadline()
-        if not (self._awaits_outcome or awaits_takeover):
-            raise self._must_not_run_error(answer)
-        self.log.info("%s; waiting", escaped(answer.why))
+        if self._awaits_outcome or awaits_takeover:
+            self.log.info("%s; waiting", escaped(answer.why))
+            return
+        error = self._must_not_run_error(answer)
+        if self.never_fail:  # Airflow applies this only to `poke`, and after a deferral.
+            raise AirflowSkipException(str(error))
+        raise error
 
     def _leave_claim_hint(self, context: "Context", check: LeaderCheck) -> None:
         """Let the end of the run record its outcome in the claim."""
@@ -373,6 +384,8 @@ class LeaderSensor(HoldLimit, Interruptible):
     def _must_not_run_error(self, answer: MustNotRun) -> BaseException:
         # Fail without retries, unless `soft_fail` is set: it would turn `AirflowFailException` into a skip.
         failure = LeadershipLost if self.on_not_leader == "fail" or self.soft_fail else AirflowFailException
+        if answer.has_local_events:
+            return failure(escaped(f"{answer.why}.  {_local_events_advice(answer, self.member or deployment_name())}"))
         if answer.fails:
             return failure(escaped(answer.why))
         if self.scope == "deployment" and self._is_only_run and not answer.is_claimed:
@@ -394,7 +407,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         async def query_cluster(check: LeaderCheck) -> int | MustNotRun | None:
             async with await hook.aopen(label=check.member) as client:
                 check = await self._with_legacy_claim_path(client, check)
-                return 0 if await check.owns_claim(client) else await self._resolve_epoch(client, check, claims=state == "success")
+                return 0 if await check.owns_claim(client) else await self._decide(client, check, claims=state == "success")
 
         self._due = self._scheduled_at = None  # A user who marks the sensor asks for the interval, however old it is.
         check = self._create_leader_check(context)
@@ -416,8 +429,22 @@ class LeaderSensor(HoldLimit, Interruptible):
             return check
         return replace(check, claim=literal)
 
-    async def _resolve_epoch(self, client: "AsyncClient", check: LeaderCheck, *, claims: bool = True) -> int | MustNotRun | None:
+    async def _decide(self, client: "AsyncClient", check: LeaderCheck, *, claims: bool = True) -> int | MustNotRun | None:
         """Return the epoch in which the run continues, `MustNotRun`, or None if no candidate is known to lead."""
+        answer = await self._resolve_epoch(client, check, claims=claims)
+        if isinstance(answer, MustNotRun) and answer.is_elsewhere:
+            return replace(answer, has_local_events=await self._has_local_events(client, check))
+        return answer
+
+    async def _has_local_events(self, client: "AsyncClient", check: LeaderCheck) -> bool:
+        if has_event_of_elected_watcher(self._run_dag, self._dag_run):
+            return True
+        for path in event_marker_paths(check.election, check.member, self._dag_run):
+            if await client.value(path).get() is not None:
+                return True
+        return False
+
+    async def _resolve_epoch(self, client: "AsyncClient", check: LeaderCheck, *, claims: bool) -> int | MustNotRun | None:
         answer = await check.evaluate(client, lambda why: self.log.info(escaped(why)))
         if answer is not None and not isinstance(answer, MustNotRun):
             is_claiming = claims and check.claim and not check.stands
@@ -452,7 +479,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             await self._outlast_resigned_epoch(hook, session)
         client = await (hook.aopen(label=check.member) if session is None else self._resume_session(hook, session))
         async with client:
-            answer = await self._resolve_epoch(client, await self._with_legacy_claim_path(client, check))
+            answer = await self._decide(client, await self._with_legacy_claim_path(client, check))
             if session is not None:
                 await self._finish_session(client, session, answer, keep_s)
         if answer is None or isinstance(answer, MustNotRun):
@@ -504,3 +531,15 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     async def _resume_session(self, hook: CoordHook, session: TaskSession) -> "AsyncClient":
         return await hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
+
+
+def _local_events_advice(answer: MustNotRun, member: str) -> str:
+    """Return what a user can do about a run that must not continue, although no other deployment has its events."""
+    sentences = [f"This run has asset events that exist only in {member}"]
+    if not answer.is_claimed:
+        sentences.append(f"To process them here, run `coord elections transfer`, and clear the run when {member} leads")
+    elif not answer.fails:
+        sentences.append(f"Freeing the claim repeats the interval, and processes them if you clear this run while {member} leads")
+    sentences.append("To give them to a later run, create them again, with the same extra, in the deployment that leads")
+    sentences.append("If the run needs no events, mark it as a success")
+    return ".  ".join(sentences)
