@@ -11,7 +11,7 @@ from airflow.sdk import DAG
 from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
-from tests.coord_airflow.releases import DagBag, marks_of
+from tests.coord_airflow.releases import DagBag, for_this_airflow, marks_of
 
 PROVIDER_DIR = Path(__file__).resolve().parents[2] / "integrations" / "airflow"
 EXAMPLES = [
@@ -42,7 +42,7 @@ def agent(client: coord_core.Client) -> Iterator[None]:
 def test_code_block_in_the_docs_is_a_dag_file_that_runs(block: str, tmp_path: Path, agent: None, run: Any):
     """A reader must be able to copy it unchanged: with its imports, and narrow enough for any editor."""
     assert max(map(len, block.splitlines())) <= WIDTH_MAX
-    (tmp_path / "page.py").write_text(block)
+    (tmp_path / "page.py").write_text(for_this_airflow(block))
     bag = DagBag(dag_folder=str(tmp_path))
     assert bag.import_errors == {}
     assert bag.dags
@@ -53,7 +53,14 @@ def test_code_block_in_the_docs_is_a_dag_file_that_runs(block: str, tmp_path: Pa
 
 @pytest.mark.quick(1)
 @pytest.mark.parametrize("path", EXAMPLES)
-def test_example_runs(path: Path, client: coord_core.Client, run: Any):
-    dags = [found for found in runpy.run_path(str(path)).values() if isinstance(found, DAG)]
+def test_example_runs(path: Path, tmp_path: Path, agent: None, run: Any):
+    copy = tmp_path / path.name
+    copy.write_text(for_this_airflow(path.read_text()))
+    dags = [found for found in runpy.run_path(str(copy)).values() if isinstance(found, DAG)]
     states = [state for dag in dags for state in run(dag).states.values()]
     assert set(states) == {"success"}
+
+
+def test_page_shows_the_example_that_is_tested_with_takeovers():
+    _, _, code = (PROVIDER_DIR / "examples" / "standby_topic.py").read_text().partition('"""\n\n')
+    assert f"```python\n{code}```" in (PROVIDER_DIR / "topics.md").read_text()

@@ -83,6 +83,20 @@ def split_group() -> None:
     section_between(TaskGroup("first"), TaskGroup("second"))
 
 
+def task_joins_group() -> None:
+    group = TaskGroup("group", prefix_group_id=False)
+    extract = BaseOperator(task_id="extract", task_group=group)
+    with locked_section("/orders"):
+        extract >> BaseOperator(task_id="load", task_group=group)
+
+
+def section_in_group() -> None:
+    group = TaskGroup("group", prefix_group_id=False)
+    extract = BaseOperator(task_id="extract", task_group=group)
+    with group, locked_section("/orders"):
+        extract >> BaseOperator(task_id="load", task_group=group)
+
+
 def parse(layout: Callable[[], None]) -> DAG:
     with DAG("d", schedule=None) as dag:
         layout()
@@ -97,12 +111,14 @@ def has_group_cycle(dag: DAG) -> bool:
     return any(warning.category.__name__ == "TaskGroupCycleDeprecationWarning" for warning in caught)
 
 
-@pytest.mark.parametrize("layout", [operators_in_group, operators_in_mapped_group, sensor_in_group, group_on_both_sides])
+@pytest.mark.parametrize(
+    "layout", [operators_in_group, operators_in_mapped_group, sensor_in_group, group_on_both_sides, task_joins_group]
+)
 def test_layout_that_the_reference_warns_of_has_a_cycle(layout: Callable[[], None]):
     assert has_group_cycle(parse(layout))
 
 
-@pytest.mark.parametrize("layout", [operators_outside_group, mapped_operators, sensor_before_group, split_group])
+@pytest.mark.parametrize("layout", [operators_outside_group, mapped_operators, sensor_before_group, split_group, section_in_group])
 def test_recommended_layout_keeps_its_lock_and_has_no_cycle(layout: Callable[[], None]):
     dag = parse(layout)
     assert sections_of(dag.get_task("load"))

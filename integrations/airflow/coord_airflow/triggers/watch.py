@@ -1,7 +1,7 @@
 """`TopicEventTrigger`: starts DAGs that are scheduled by an asset when a topic gets messages.
 
-One event covers a range of messages: all that are on the topic when Airflow has stored the previous event.  So a burst of messages
-starts only a few DAG runs, and Airflow's database holds no messages.
+One event covers a range of messages: all that are on the topic when Airflow has stored the previous event.  So Airflow's database
+holds no messages.  Whether each event gets its own DAG run depends on the DAG's timetable.
 
 Rule: a range is committed only after Airflow has stored its event.  If the triggerer or the cluster fails before that, the next
 event covers the same messages again, perhaps in another range: each message is delivered at least once.
@@ -52,7 +52,8 @@ class TopicEventTrigger(BaseEventTrigger):
     deployments use the same group, each event goes to any one of them.
 
     `election`: take messages only while this deployment, `[coord] deployment`, leads the election of `coord airflow-agent`.  While
-    no deployment leads, they wait on the topic.
+    no deployment leads, they wait on the topic.  A takeover fails the runs of earlier events, so let the event only start a task
+    that reads the topic with a consumer group of its own.
     """
 
     def __init__(
