@@ -268,7 +268,7 @@ class LeaderCheck:
         )
 
     def _is_copy_of(self, run_id: str) -> bool:
-        """Return whether this run is known to come from a copy of that run's database.  Such a run id has a random part."""
+        """Return whether the run with this id is this run, in a copied database.  Only ids with a random part prove that."""
         _, _, own_run_id = json.loads(self.claimant)
         return run_id == own_run_id and run_id.startswith("asset_triggered__")
 

@@ -224,4 +224,4 @@ def _mark_triggered_runs(passed: list[Mapping[str, Any]], source: tuple[str, ...
                     b"%d" % output["epoch"], _MARKER_TTL_S
                 )
         except CoordError as error:
-            logger.warning("runs that this task starts will fail if another deployment takes over: %s", error)
+            logger.warning("runs that this task starts can fail or be skipped if another deployment takes over: %s", error)

@@ -5,6 +5,7 @@
 from pathlib import Path
 
 import pytest
+from coord_airflow.compat import AIRFLOW
 
 import coord_core
 from tests.coord_airflow.deployment.sites import (  # noqa: F401 -- some are fixtures
@@ -19,7 +20,7 @@ from tests.coord_airflow.deployment.sites import (  # noqa: F401 -- some are fix
     transfer_to,
     wait_for_outcome,
 )
-from tests.coord_airflow.releases import for_this_airflow, needs_batching, needs_gated_schedules, needs_watchers
+from tests.coord_airflow.releases import for_this_airflow, needs_gated_schedules, needs_watchers
 from tests.coord_airflow.runs import Run, poll_slowly
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_watchers]
@@ -93,7 +94,7 @@ def test_event_from_before_a_takeover_fails_its_run_and_can_be_repeated(sites: l
     [run] = [run for run in old.api.runs("stranded") if run.run_id != first.run_id]
     run.wait("failed")
     assert tasks.journal("stranded") == ["00 in old"]
-    assert "create them again, with the same extra, in the deployment that leads" in old.sensor_log(run)
+    assert "Create its asset events" in old.sensor_log(run)
 
     [event] = old.api.call("GET", f"/api/v2/dags/stranded/dagRuns/{run.run_id}/upstreamAssetEvents")["asset_events"]
     [asset] = new.api.call("GET", "/api/v2/assets?name_pattern=stranded")["assets"]
@@ -152,7 +153,7 @@ def test_run_with_local_events_fails_in_a_finished_interval_and_its_advice_works
     repeated, marked = create_events(new)
     for run in (repeated, marked):
         run.wait("failed")
-        assert "asset events that exist only in new" in new.sensor_log(run)
+        assert "asset events that exist only in the deployment new" in new.sensor_log(run)
 
     marked.mark_all("success")
     claims("free", f"{repeated.dag_id}/{repeated.run_id}")
@@ -191,11 +192,12 @@ for name, asset in schedules.items():
 """
 
 
-@needs_batching
 def test_paused_dags_get_the_messages_that_the_manual_says(sites: list[Site], tasks: Tasks, client: coord_core.Client):
     old, _ = sites
     topic = client.topic("/paused")
     expected = {"same_asset": ["0", "2"], "catches_up": ["0", "1", "2"], "same_trigger": ["0", "2"], "own_group": ["0", "1", "2"]}
+    if AIRFLOW < (3, 4):
+        expected["same_asset"] = expected["catches_up"]
 
     def watched_assets() -> set[str]:
         assets = old.api.call("GET", "/api/v2/assets")["assets"]

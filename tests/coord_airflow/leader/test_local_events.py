@@ -43,7 +43,7 @@ def task_event(passed_in: str | None) -> Any:
 
 
 @pytest.mark.parametrize("source", ["watcher", "task"])
-@pytest.mark.parametrize("options", [{}, {"on_not_leader": "skip"}, {"soft_fail": True}, {"claim": "day"}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"on_not_leader": "skip"}, {"claim": "day"}], ids=str)
 def test_run_of_a_finished_interval_fails_until_the_claim_is_freed(client: coord_core.Client, eu: Any, source: str, options: Any):
     Scheduled("eu", **options).work()
     events = [event({"file": "usage.csv"}), watcher_event() if source == "watcher" else task_event("us")]
@@ -109,7 +109,9 @@ def test_event_of_a_topic_fails_the_run_unless_its_watcher_is_known_to_have_no_e
 def test_standby_fails_where_it_would_skip_and_still_waits(eu: Any, is_claimed: bool, on_not_leader: str, result: str):
     if is_claimed:
         assert Scheduled("eu").check() == "passes"
-    assert Scheduled("us", events=[watcher_event()], on_not_leader=on_not_leader).check() == result
+    run = Scheduled("us", events=[watcher_event()], on_not_leader=on_not_leader)
+    assert run.check() == result
+    assert "needs no events" not in run.why
 
 
 def test_asset_triggered_run_is_not_left_to_a_deployment_without_its_events(eu: Any):
@@ -138,12 +140,21 @@ def test_copy_of_the_leaders_run_is_skipped_because_that_run_had_its_events(eu: 
 
 
 def test_other_failures_mention_the_events(eu: Any):
-    """Their advice alone would end with a run that is marked as a success."""
+    """Their advice alone would lose the events.  The work may not be done, so they don't offer to mark the run."""
     Scheduled("eu").work(has_succeeded=False)
     eu.resign()
     old = pendulum.now("UTC").subtract(days=3).start_of("day")
     for run in (Scheduled("us", events=[watcher_event()]), Scheduled("us", old, claim="old", events=[watcher_event()])):
-        assert (run.check(), "asset events that exist only in us" in run.why) == ("fails", True)
+        assert (run.check(), "asset events that exist only in the deployment us" in run.why) == ("fails", True)
+        assert "needs no events" not in run.why
+
+
+@pytest.mark.parametrize("deferrable", [False, True])
+def test_soft_fail_does_not_skip_the_sensor(eu: Any, deferrable: bool):
+    Scheduled("eu").work()
+    run = Scheduled("us", events=[watcher_event()], soft_fail=True, deferrable=deferrable)
+    with pytest.raises(coord_core.LeadershipLost, match="asset events"):
+        run.sensor.execute(run.context)
 
 
 @pytest.mark.parametrize("deferrable", [False, True])
@@ -159,7 +170,7 @@ def test_task_after_a_marked_sensor_fails_too(eu: Any):
     Scheduled("eu").work()
     eu.resign()
     run = Scheduled("us", events=[watcher_event()])
-    with pytest.raises(AirflowFailException, match="asset events that exist only in us"):
+    with pytest.raises(AirflowFailException, match="asset events that exist only in the deployment us"):
         run.sensor._check_leadership_for_later_task(run.context, "success")
 
 
@@ -172,7 +183,7 @@ def test_no_history_skips_local_events_or_runs_an_interval_twice(campaign: Any, 
         for name in candidacies:
             local = draw.choice([[], [watcher_event()], [task_event(name)]])
             shared = draw.choice([[], [event({})], [task_event(None)]])
-            options = {"on_not_leader": draw.choice(["wait", "skip"]), "soft_fail": draw.random() < 0.5}
+            options = {"on_not_leader": draw.choice(["wait", "skip"])}
             runs[name] = Scheduled(name, claim=f"history{seed}", events=shared + local, **options)
             has_local_events[name] = bool(local)
         for _ in range(15):

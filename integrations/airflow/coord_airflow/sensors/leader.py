@@ -84,8 +84,8 @@ class LeaderSensor(HoldLimit, Interruptible):
     `claim_ttl` seconds, in all deployments.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
     In another deployment, a run waits for the owner's end, and fails if the owner has failed or if this deployment takes over.
     A backfill or a trigger that repeats a run of the former leader fails.  With True and without `catchup`, so does an unclaimed
-    interval after another deployment has run a later one.  A run is never left to another deployment if it has an asset event
-    of a topic watcher with an `election`, or of a task that has passed its sensor here: it fails instead.
+    interval after another deployment has run a later one.  A run fails instead of following another deployment's claim or
+    agent if it has an asset event of a topic watcher with an `election`, or of a task that has passed its sensor here.
 
     `unscheduled_timeout`: seconds after which a run that no timetable has started fails in a standby, because the leader may not
     have that run.  None: all deployments have such runs, so treat them as scheduled ones.  A run that was started by a task that
@@ -384,13 +384,14 @@ class LeaderSensor(HoldLimit, Interruptible):
     def _must_not_run_error(self, answer: MustNotRun) -> BaseException:
         # Fail without retries, unless `soft_fail` is set: it would turn `AirflowFailException` into a skip.
         failure = LeadershipLost if self.on_not_leader == "fail" or self.soft_fail else AirflowFailException
-        if answer.has_local_events:
-            return failure(escaped(f"{answer.why}.  {_local_events_advice(answer, self.member or deployment_name())}"))
+        if answer.has_local_events and answer.is_claimed:
+            return failure(escaped(_local_events_message(answer, self.member or deployment_name())))
         if answer.fails:
             return failure(escaped(answer.why))
-        if self.scope == "deployment" and self._is_only_run and not answer.is_claimed:
+        is_only_run = self._is_only_run or answer.has_local_events
+        if self.scope == "deployment" and is_only_run and not answer.is_claimed:
             advice = "Start it in the deployment that leads"
-            if self._unscheduled_run is not None and self._unscheduled_run.run_type == "asset_triggered":
+            if answer.has_local_events or self._dag_run.run_type == "asset_triggered":
                 advice = "Create its asset events, with the same extra, in the deployment that leads"
             return failure(
                 f"{escaped(answer.why)}, and no other deployment is known to do this run.  {advice},"
@@ -533,13 +534,12 @@ class LeaderSensor(HoldLimit, Interruptible):
         return await hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
 
 
-def _local_events_advice(answer: MustNotRun, member: str) -> str:
-    """Return what a user can do about a run that must not continue, although no other deployment has its events."""
-    sentences = [f"This run has asset events that exist only in {member}"]
-    if not answer.is_claimed:
-        sentences.append(f"To process them here, run `coord elections transfer`, and clear the run when {member} leads")
-    elif not answer.fails:
-        sentences.append(f"Freeing the claim repeats the interval, and processes them if you clear this run while {member} leads")
-    sentences.append("To give them to a later run, create them again, with the same extra, in the deployment that leads")
-    sentences.append("If the run needs no events, mark it as a success")
+def _local_events_message(answer: MustNotRun, member: str) -> str:
+    """Return why the claims have stopped a run with local events, and what a user can do."""
+    sentences = [f"this run has asset events that exist only in the deployment {member}, but {answer.why}"]
+    is_done_elsewhere = not (answer.fails or answer.is_pending)
+    if is_done_elsewhere:
+        sentences.append("Freeing the claim repeats the interval, with these events only if this deployment leads")
+        sentences.append("If the run needs no events, mark it as a success")
+    sentences.append('To leave the events to another interval, see "Runs with local events" in the manual of coord')
     return ".  ".join(sentences)
