@@ -282,7 +282,7 @@ def test_example_processes_each_message_in_order_through_two_transfers_and_a_kil
     with old.stack.down():
         old.stack.kill("agent")
         wait_for(99)
-        poll_slowly(lambda: topic.committed("warehouse") == 100, "all messages are committed")
+        poll_slowly(lambda: topic.committed("load") == 100, "all messages are committed")
     for site in sites:
         site.api.pause("import_orders")
     print(f"{len(offsets()) - 100} messages were repeated")

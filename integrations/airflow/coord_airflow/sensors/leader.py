@@ -541,5 +541,5 @@ def _local_events_message(answer: MustNotRun, member: str) -> str:
     if is_done_elsewhere:
         sentences.append("Freeing the claim repeats the interval, with these events only if this deployment leads")
         sentences.append("If the run needs no events, mark it as a success")
-    sentences.append('To leave the events to another interval, see "Runs with local events" in the manual of coord')
+    sentences.append('Marking the run drops its events.  To keep them, see "Runs with local events" in the manual of coord')
     return ".  ".join(sentences)
