@@ -157,14 +157,18 @@ async def test_node_that_starts_on_a_hung_disk_reports_it_and_can_be_stopped(
         gate.wait()
         return SqliteStorage(path)
 
+    async def has_hung_storage() -> bool:
+        return (await metrics(server))["coord_storage_hung_seconds"] > 0
+
     server = Server(nodes.config("n1", init=True, http=ANYWHERE), open_storage=open_storage)
     starting = asyncio.ensure_future(server.start())
     try:
         await until_async(lambda: "still waits for" in caplog.text, "the log names the disk")
+        # The probes count from the moment at which the storage thread starts its work, which is later than for the log.
+        await until_async(has_hung_storage, "the metric shows that the disk hangs")
         status, ready = await get(server, "/readyz")
         assert status == 503
         assert "still waits for its disk" in ready
-        assert (await metrics(server))["coord_storage_hung_seconds"] > 0
         starting.cancel()
         async with asyncio.timeout(60):
             await asyncio.wait([starting])
