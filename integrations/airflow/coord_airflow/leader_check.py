@@ -40,8 +40,8 @@ class MustNotRun:
     is_pending: bool = False
     #: Whether this run asks a standby for finished work.  It may be a late copy of the request that the leader has got.
     is_repeat: bool = False
-    #: Whether the work is left to a different run of another deployment, which does not get this run's asset events.
-    is_elsewhere: bool = True
+    #: False if the other run is of this deployment, is a candidate itself, or is this run in a copied database.
+    is_left_to_other_deployment: bool = True
     #: Whether this run has asset events that no other deployment has, so that it must fail instead of being skipped.
     has_local_events: bool = False
 
@@ -89,7 +89,7 @@ class LeaderCheck:
         if is_ours:
             return leader
         why = f"{leader.owner.label} leads {self.election}, not {'this run' if self.stands else self.member}"
-        must_not_run = MustNotRun(why, is_elsewhere=not self.stands)
+        must_not_run = MustNotRun(why, is_left_to_other_deployment=not self.stands)
         if not self.patient:
             return must_not_run
         report(f"{must_not_run.why}; waiting")
@@ -264,7 +264,7 @@ class LeaderCheck:
             is_claimed=True,
             fails=outcome == "failed",
             is_pending=outcome == "running",
-            is_elsewhere=claim.deployment != self.member and not self._is_copy_of(claim.run_id),
+            is_left_to_other_deployment=claim.deployment != self.member and not self._is_copy_of(claim.run_id),
         )
 
     def _is_copy_of(self, run_id: str) -> bool:

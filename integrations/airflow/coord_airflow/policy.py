@@ -60,7 +60,7 @@ def _warn_of_watchers(dag: Any, election: str) -> None:
     names = {watcher.name for watcher in topic_watchers(dag) if watcher.election is None}
     for name in sorted(names):
         logger.warning(
-            "the asset watcher %s of the DAG %s also takes messages in a standby, where their runs fail:"
+            "the asset watcher %s of the DAG %s also takes messages in a standby, where their runs fail or are skipped:"
             ' pass election="%s" to its trigger',
             name,
             dag.dag_id,

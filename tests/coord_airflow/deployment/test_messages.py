@@ -225,14 +225,20 @@ def test_paused_dags_get_the_messages_that_the_manual_says(sites: list[Site], ta
 
 
 EXAMPLE = Path(__file__).parents[3] / "integrations" / "airflow" / "examples" / "standby_topic.py"
-#: Follows the example in its file.  Each message takes some time, so that a takeover finds a backlog.
+#: Follows the example in its file.  A task stops at message 6 until the first transfer, and at 71 until "old" is killed.
 PROCESS = """
 SUPERVISOR = os.getppid()
 
+def must_wait(offset):
+    if offset == 6:
+        return not (FOLDER / "transferred").exists()
+    return offset == 71 and os.environ["AIRFLOW__COORD__DEPLOYMENT"] == "old"
+
 def process(message):
-    time.sleep(0.5)
-    if os.getppid() != SUPERVISOR:  # The test has killed the deployment, and this process has its own process group.
-        os.kill(os.getpid(), 9)
+    while must_wait(message.offset):
+        if os.getppid() != SUPERVISOR:  # The test has killed the deployment, and this process has its own process group.
+            os.kill(os.getpid(), 9)
+        time.sleep(0.2)
     with (FOLDER / "import_orders.journal").open("a") as journal:
         journal.write(f"{message.offset} {os.environ['AIRFLOW__COORD__DEPLOYMENT']}\\n")
 """
@@ -264,6 +270,7 @@ def test_example_processes_each_message_in_order_through_two_transfers_and_a_kil
     publish(30)
     wait_for(5)
     transfer_to(new)
+    tasks.open_gate("transferred")
     publish(10)
     wait_for(39)
 

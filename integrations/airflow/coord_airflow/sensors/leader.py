@@ -145,11 +145,10 @@ class LeaderSensor(HoldLimit, Interruptible):
         # Whether this may be the only deployment that can execute this DAG run.  Other deployments may not have the run, or may
         # have skipped it already.
         self._is_only_run = False
-        # The DAG and its run, from the context.
-        self._run_dag: Any = None
+        self._context_dag: Any = None
         self._dag_run: Any = None
-        # The DAG run, unless it is a scheduled run.  An unscheduled run may have been triggered by a task of this deployment.
-        self._unscheduled_run: Any = None
+        # An unscheduled run may have been triggered by a task of this deployment.
+        self._is_unscheduled = False
         # The path from the argument `claim`, exactly as rendered.  Earlier releases recorded claimed schedule intervals under that
         # path.
         self._literal_claim: str | None = None
@@ -174,7 +173,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Check the rendered arguments, and find out what kind of run this is."""
         self.election = text("election", self.election)
         self.member = optional_text("member", self.member or None)
-        self._run_dag, self._dag_run = context["dag"], context["dag_run"]
+        self._context_dag, self._dag_run = context["dag"], context["dag_run"]
         claims_interval = self.claim is True
         self._render_claim(context["dag"], context["dag_run"])
         self._classify_run(context, claims_interval=claims_interval)
@@ -203,7 +202,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             if claims_interval and waits_in_standby and not context["dag"].catchup:
                 self._scheduled_at = run.run_after.timestamp()
         if run.run_type != "scheduled" and not is_dag_test(run):  # the run of `dag.test()` counts as a scheduled one
-            self._unscheduled_run = run
+            self._is_unscheduled = True
             self._is_only_run = self.unscheduled_timeout is not None
             if self.claim is not None and self.scope == "deployment":
                 self._requested_at = request_time(run, context["ti"])
@@ -304,7 +303,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             claimant=json.dumps([member, run.dag_id, run.run_id]),
             scheduled_at=self._scheduled_at,
             requested_at=self._requested_at,
-            is_backfill=self._requested_at is not None and self._unscheduled_run.run_type == "backfill",
+            is_backfill=self._requested_at is not None and self._dag_run.run_type == "backfill",
         )
 
     def _standby_deadline(self) -> float:
@@ -378,7 +377,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Let the end of the run record its outcome in the claim."""
         if check.claim is not None:
             hint = {"claim": check.claim, "claimant": check.claimant, "ttl": self.claim_ttl, "label": label_of(context["ti"])}
-            hint["records_end"] = self._requested_at is not None and has_repeatable_id(self._unscheduled_run)
+            hint["records_end"] = self._requested_at is not None and has_repeatable_id(self._dag_run)
             context["ti"].xcom_push(f"{CLAIM}_{self.task_id}", {**hint, "coord_conn_id": self.coord_conn_id})
 
     def _must_not_run_error(self, answer: MustNotRun) -> BaseException:
@@ -425,7 +424,7 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     async def _with_legacy_claim_path(self, client: "AsyncClient", check: LeaderCheck) -> LeaderCheck:
         literal = self._literal_claim
-        is_backfill = self._unscheduled_run is not None and self._unscheduled_run.run_type == "backfill"
+        is_backfill = self._is_unscheduled and self._dag_run.run_type == "backfill"
         if literal in (None, check.claim) or is_backfill or await client.value(str(literal)).get() is None:
             return check
         return replace(check, claim=literal)
@@ -433,12 +432,12 @@ class LeaderSensor(HoldLimit, Interruptible):
     async def _decide(self, client: "AsyncClient", check: LeaderCheck, *, claims: bool = True) -> int | MustNotRun | None:
         """Return the epoch in which the run continues, `MustNotRun`, or None if no candidate is known to lead."""
         answer = await self._resolve_epoch(client, check, claims=claims)
-        if isinstance(answer, MustNotRun) and answer.is_elsewhere:
+        if isinstance(answer, MustNotRun) and answer.is_left_to_other_deployment:
             return replace(answer, has_local_events=await self._has_local_events(client, check))
         return answer
 
     async def _has_local_events(self, client: "AsyncClient", check: LeaderCheck) -> bool:
-        if has_event_of_elected_watcher(self._run_dag, self._dag_run):
+        if has_event_of_elected_watcher(self._context_dag, self._dag_run):
             return True
         for path in event_marker_paths(check.election, check.member, self._dag_run):
             if await client.value(path).get() is not None:
@@ -466,8 +465,8 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     async def _epoch_of_triggering_task(self, client: "AsyncClient", check: LeaderCheck) -> int | None:
         """Return the epoch of the task that has started this run, if that task had passed a sensor."""
-        if self._unscheduled_run is not None and self.on_not_leader != "fail":
-            for path in marker_paths(check.election, check.member, self._unscheduled_run):
+        if self._is_unscheduled and self.on_not_leader != "fail":
+            for path in marker_paths(check.election, check.member, self._dag_run):
                 if (marker := await client.value(path).get()) is not None:
                     self.log.info("this run continues work that %s started when it led", escaped(check.member))
                     return int(marker.value)
