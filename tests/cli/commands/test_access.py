@@ -30,6 +30,8 @@ def start(nodes, tmp_path, monkeypatch):
 
     async def start(count=1, namespace="", **settings):
         servers = await nodes.cluster(*("n1", "n2", "n3")[:count], secret=(SECRET,), **settings)
+        # On a database, a standby learns of the other nodes later than the leader.
+        await until_async(lambda: all(len(each.status().members) == count for each in servers), "each node knows all members")
         own = Derived(SECRET)
         monkeypatch.setenv("COORD_URL", f"coords://:{own.token}@{servers[0].client_address}{namespace}?trust={own.trust}")
         return servers
