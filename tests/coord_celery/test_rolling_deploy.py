@@ -78,4 +78,4 @@ def test_worker_of_an_earlier_release_ignores_new_options_as_documented_and_lose
     assert (ran()[3], saved.get(timeout=90)) == ("last", "last")
     with worker(shop, old):  # its dispatcher sends the task that has waited for the limit
         assert pulled.get(timeout=90) == "pull"
-    assert "Workers that run your former code ignore the new options" in (ROOT / "CHANGELOG.md").read_text()
+    assert "Workers that run your former code ignore the new options" in (ROOT / "docs/upgrade.md").read_text()

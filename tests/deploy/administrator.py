@@ -31,6 +31,7 @@ PAGES = "".join(
         "running.md",
         "authority.md",
         "maintenance.md",
+        "upgrade.md",
         "failures.md",
         "access.md",
         "access-files.md",
