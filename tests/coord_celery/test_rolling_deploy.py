@@ -56,7 +56,7 @@ def test_tasks_of_one_release_run_with_the_workers_of_the_other(shop, tmp_path, 
     runs = list(read_json_lines(Path(shop.environment["SHOP_LOG"])))
     assert {run["plugin"] for run in runs} == {str(after / "integrations/celery/coord_celery/__init__.py")}
     ran = {name: [run["text"] for run in runs if run["task"] == name] for name in ("book", "sync", "render", "fetch")}
-    if direction == "downgrade":  # the tasks that an earlier release parks go first (ADR 95)
+    if direction == "downgrade":  # the tasks that an earlier release parks go first (`waiting/parking.py`)
         ran |= {name: sorted(ran[name], key=lambda text: text.startswith("queued")) for name in ("book", "sync")}
     assert ran["book"] == [f"{when} {number}" for when in ("waits", "queued") for number in (1, 2, 3)]
     assert sorted(ran["fetch"]) == ["queued", "queued step", "waits", "waits step"]

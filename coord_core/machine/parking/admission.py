@@ -2,7 +2,8 @@
 
 Rules:
 - Only this grants locks and permits to jobs, and charges their rates.  It checks the real locks, semaphores and rate limiters, so
-  turns and claims decide only about the order.
+  turns and claims decide only about the order, and no rule of `scheduler` can exceed a limit.
+- Only real holders make a need "full".  So a claim, a rate or a pause never skips a task that is skipped at a full limit.
 - A job that has a turn gives way only to firm claims.  A new job also gives way to all claims, to the lines, to its own queue,
   and to the earlier jobs of its locks.
 - A turn ends when its job starts, is parked again, or is done.  Otherwise it stays for its grace period, without its claims.
@@ -201,6 +202,15 @@ class Admission:
         return self._rooms.is_slow(lane) or self._rooms.has_delayed_turns(lane)
 
     def _decide_with_turn(self, operation: AcquireAll) -> AllGranted | Blocked:
+        """Decide about a job that gives way only to firm claims.
+
+        If it is up to `DELAY_MS_MAX` too early for a rate, it is charged as of its start, and its process sleeps until then.  So a
+        rate of 100 a second is reached with a burst of 1.
+
+        If it is earlier, its process sleeps and asks again.  A longer delay of the grant would save that request.  But the process
+        would then hold locks and permits that others could use, and could start during a pause.  If the process cannot sleep long
+        enough, the job is parked again.
+        """
         delays_ms = {need.path: self._delay_ms(need) for need in operation.needs if need.kind == RATE}
         delay_ms = max(delays_ms.values(), default=0)
         for need in operation.needs:
@@ -284,7 +294,12 @@ class Admission:
             self._tables.drop_if_empty(operation.path, lot)
 
     def _take_out(self, lot: Lot, key: str, operation: AcquireAll) -> KeyQueue | None:
-        """Remove the job from the queue of a key, and return that queue; None if it is not there."""
+        """Remove the job from the queue of a key, and return that queue; None if it is not there.
+
+        If the job needs less than when it was parked, the next job is checked, too, as after `Recheck`.  This also covers a changed
+        function for a key or a cost.  The checks stop at the first job that still has all its needs.  Otherwise each deploy would
+        send whole backlogs through the broker.
+        """
         piece = _piece(lot, key, operation.id)
         if piece is None:
             return None

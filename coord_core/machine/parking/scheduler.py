@@ -1,6 +1,27 @@
 """Decides which parked job gets the next turn.  `admission` starts and parks jobs.
 
-This package's `__init__.py` explains the terms.  ADR 95 has an example, and the reasons for the rules.
+This package's `__init__.py` explains the terms.  ADR 95 has the promises, an example and the costs.  `base/bounds.py` has the
+numbers.
+
+Who is next:
+
+- The jobs of a queue wait in order, and only the first one competes.  It waits in the line of one need that has no capacity.  When
+  this need has capacity, the job gets its turn, or moves to the line of another need.
+- A line is in the order in which its jobs became the first of their queues.  So keys alternate, and the backlog of one delays no
+  other.  A job that needs many permits is not overtaken in its line.
+- A tenant can have thousands of keys.  So the jobs of one group have one place in a line together (`rooms.Line`).
+- The earlier jobs of a lock go first, even from other queues and lines (`_give_turn_in_order`).
+- A job whose needs are seldom free together competes for them, and then collects them (`_compete`).
+
+Turns:
+
+- A turn claims its capacity for `Wait.claim_ms`: no other turn and no new job gets it.  If the job keeps coming back without
+  finding capacity, its claims become firm (`_claim_for_turn`).
+- A late turn makes its route *slow*, so that the route gets fewer turns (`_set_late`).
+- Turns are given at the pace of a rate, `CALL_AHEAD_MS` ahead.  A busy worker gets to a turn after seconds, and then to several at
+  once.  Four rules keep the rate in use then: the lane for rates (`takes_rate_lane`), delayed turns (`_delay`), the sleep of an
+  early turn (`admission`), and half the pace while a process sleeps (`_has_sleepers`).
+  `tests/machine/parking/test_jobs_beside_other_work.py` tests them with a model of workers that prefetch and are busy.
 
 After each entry, this holds, unless the entry has reached its limit of work and a timer continues:
 
@@ -258,7 +279,14 @@ class Scheduler(WithoutHolders):
         return not holds_up_others and self._entry.time_ms < job.progress.called_ms + CLAIM_MS_MAX
 
     def _set_late(self, job: Job, *, is_late: bool) -> None:
-        """A late turn pauses its route.  The route is as fast as before when no turn is late any more."""
+        """A late turn pauses its route.  The route is as fast as before when no turn is late any more.
+
+        So a backlog never moves to the broker faster than workers take it, and workers that prefetch get other messages, too.
+        Meanwhile the capacity is free for other routes, and for the messages that workers receive on this route.
+
+        A late turn may be lost.  So if none has come back during the pause, the route gets one more turn.  If this turn is on time,
+        the route is not slow any more (`came_back`).  Otherwise the next pause is twice as long, up to `ROUTE_PAUSE_MS_MAX`.
+        """
         if job.progress.is_late == is_late or not job.route:
             return
         self._names.will_change(job.name, job)
@@ -390,9 +418,20 @@ class Scheduler(WithoutHolders):
             self._rooms.join_line(obstacle.path, job)
 
     def _compete(self, job: Job, awaited: int) -> None:
-        """Only one job of a contest waits for a need.
+        """Only one job of a contest waits for a need, and the others wait behind it.
 
-        After `MOVES_MAX` moves, the first job in the line claims its earlier needs while it waits.
+        Otherwise each start would move all of them, and they would claim every permit of one limit while they wait for a scarce
+        one.
+
+        After `MOVES_MAX` moves, the first job in the line *collects*: it claims its earlier needs while it waits.  It collects for
+        as long as it had already waited, from `COLLECT_MS_MIN` to `COLLECT_MS_MAX`.  Then its claims end, and it starts again after
+        as many moves.  So the time doubles with each attempt, until it outlasts the running tasks or reaches that limit.  A job
+        that finds a pause ends its claims (`serve`).
+
+        For example, a job needs the limits `database` and `storage`, with one permit each, and other tasks keep both busy.  When
+        `database` is free, `storage` is taken, so the job moves to the line of `storage`.  When `storage` is free, `database` is
+        taken again.  The job moves back, and now competes.  At its next move to `storage`, it collects: it claims `database`, which
+        stays idle until `storage` is free.  Then the job gets its turn.
         """
         progress, contest = job.progress, contest_path(job)
         if contest != progress.contest and self._rooms.is_claimed(contest):
@@ -419,7 +458,14 @@ class Scheduler(WithoutHolders):
     # --- the order at a lock -----------------------------------------------------------------------------------------------------
 
     def _give_turn_in_order(self, job: Job) -> None:
-        """Give a turn to a job whose needs have capacity, or in its place to an earlier job that needs the same lock."""
+        """Give a turn to a job whose needs have capacity, or in its place to an earlier job that needs the same lock.
+
+        The jobs of one lock can be in different queues, and wait in different lines.  So the oldest earlier job that has capacity,
+        too, gets the turn.  If an earlier job has a turn on the same route, this one waits until that turn ends.  If that turn is
+        on another route, which may have no workers, this one waits only until the claim ends.
+
+        The jobs of other groups are left out, so that tenants still alternate.  The search ends after `LOCK_ORDER_WORK_MAX`.
+        """
         if self._entry.version >= VERSION_LOCK_ORDER:
             self._end_claims(job)  # An earlier job may use what this one has collected.
         earlier = self._earlier_than(job, job.terms.needs)
@@ -514,6 +560,7 @@ class Scheduler(WithoutHolders):
         self.advance(queue)
 
     def _claim_for_turn(self, job: Job) -> None:
+        """Claim all needs of a job.  Firm claims last twice as long as its last trip, so that it arrives before they end."""
         needs, progress = job.terms.needs, job.progress
         rates = [need for need in needs if need.kind == RATE]
         is_lane_delayed = self._rooms.has_delayed_turns(job.route)
@@ -545,13 +592,20 @@ class Scheduler(WithoutHolders):
         return not any(self._rooms.firm_claims(need.path) for need in job.terms.needs)
 
     def _has_sleepers(self, route: str, rate: Need) -> bool:
-        """Whether a job of a lane sleeps before it asks again, or any job after it was granted this rate."""
+        """Whether a job of a lane sleeps before it asks again, or any job after it was granted this rate.
+
+        A lane with delayed turns then gets turns at half the pace.  At the full pace, all processes would end up asleep.  With no
+        turns at all, blocks of turns would alternate with blocks of other messages, and each would get only half of the time.
+        """
         if self._rooms.paused_ms(delayed_path(route)):
             return True
         return self._rooms.bucket(rate).ms_until(0) > CALL_AHEAD_MS  # Even a turn that arrives at once sleeps that long.
 
     def takes_rate_lane(self, needs: tuple[Need, ...], route: str) -> bool:
-        """Whether the turns of a job take their route's lane for rates."""
+        """Whether the turns of a job take their route's lane for rates.
+
+        The lane counts as a route of its own, so the late turn of a lock does not stop the jobs with a rate.
+        """
         if self._entry.version < VERSION_RATE_LANES or not route:
             return False
         return any(need.kind == RATE for need in needs)
@@ -563,7 +617,10 @@ class Scheduler(WithoutHolders):
         return self._rooms.delayed_turns(job.route) < DELAYED_TURNS_MAX
 
     def _delay(self, job: Job) -> None:
-        """Let a turn keep the claims on its rates, and end the others."""
+        """Let a turn keep the claims on its rates, and end the others.  It is late `DELAYED_MS_MAX` later.
+
+        If a lane has `DELAYED_TURNS_MAX` delayed turns, further ones are late at once.
+        """
         self._claim(job, len(job.terms.needs), is_firm=False, is_delayed=True)
         job.timer = self._timers.set(self._entry.time_ms + DELAYED_MS_MAX, partial(self._on_timer, job))
 

@@ -1,4 +1,4 @@
-"""The rules of ADR 95, one example each.  `test_job_promises` tests what they achieve together."""
+"""The rules of `admission` and `scheduler`, one example each.  `test_job_promises` tests what they achieve together."""
 
 import gc
 from typing import Any

@@ -22,7 +22,8 @@ _SLOW_RATE = 1 / 60
 #: In the choice of the tenant, a shared lock counts as this many starts a second.
 _RATE_OF_LOCK = 1.0
 
-# The order in which a task claims its needs.  A need that many calls share comes last, so that it is idle for the shortest time.
+# The order in which a task claims its needs.  A need that many calls share comes last, so that it is idle for the shortest time,
+# and a tenant's backlog holds up nothing that others share.
 _OWN_LIMIT, _KEYED_LIMIT, _KEYED_RATE, _SLOW_SHARED_RATE, _SHARED_LIMIT, _SHARED_RATE = range(6)
 
 
@@ -76,7 +77,8 @@ def demand_of(
     group = tenant.group
     route_id = _digest(route)
 
-    # With a lock of its own, all calls of the key wait in one queue.
+    # With a lock of its own, all calls of the key wait in one queue.  An ordered queue has one turn at a time, and waits a minute
+    # for a late one.  If the options promise an order and the task has no shared limits, it waits a day (ADR 115).
     if own is not None and own.limit == 1:
         grace_ms = GRACE_MS_DEFAULT
         if options._keeps_order and not uses:
