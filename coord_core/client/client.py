@@ -384,7 +384,7 @@ class AsyncClient(AsyncResourceFactory):
 
         Work is a leader's listener and `on_lost`, and the body of `lead()` or `with lock` in
         another task or thread. A leader's coroutine is cancelled; for other work,
-        `is_held_locally` and `is_leader_locally` turn false. Running calls of a member and
+        `is_held_locally` and `is_leader_locally` become false. Running calls of a member and
         handlers of a bus are work, too, and send their replies.
 
         Args:

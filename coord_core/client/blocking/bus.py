@@ -107,7 +107,7 @@ class DistributedMessageBus(BlockingContext[AsyncDistributedMessageBus]):
             print(bus.producer("greet").send("hello"))
 
     The cluster only stores which process consumes which address. Consumers of the same
-    address take turns. A message that has no consumer is not stored: use a topic for that.
+    address alternate. A message that has no consumer is not stored: use a topic for that.
 
     Made by `Client.bus`.
     """
@@ -161,7 +161,7 @@ class DistributedMessageBus(BlockingContext[AsyncDistributedMessageBus]):
         Returns when all processes on the bus know this consumer.
 
         Args:
-            address: Name of your choice. Several consumers of one address take turns.
+            address: Name of your choice. Several consumers of one address alternate.
             handler: Runs on a thread of its own. An exception is raised at the sender as
                 `RemoteError`.
             concurrency: How many messages it handles at a time. None: 1.

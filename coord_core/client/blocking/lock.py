@@ -29,8 +29,8 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     If the holder's process dies, the lock is free after the session's TTL (15 s by
     default).
 
-    Made by `Client.lock`. Several threads can share an object: each waits for its turn.
-    `with lock as grant:` acquires and releases.
+    Made by `Client.lock`. Several threads can share an object, and get the lock one after
+    the other. `with lock as grant:` acquires and releases.
     """
 
     @hides_catch_all

@@ -180,8 +180,8 @@ class ParkingLot(Blocking[AsyncParkingLot]):
             takeover: Replace the current consumer.
 
         Returns:
-            A claim with a `token` that rises with every claim, and the `committed` offset. None
-            if another process is the consumer.
+            The consumer's claim, with a `token` that rises with every new consumer, and the
+            `committed` offset. None if another process is the consumer.
         """
         return self._client.run(lambda: self._inner.claim(takeover=takeover), lambda _: self._inner._undo_claim())
 

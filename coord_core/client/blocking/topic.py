@@ -290,8 +290,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
                 next consumer continues there. None: commit the start yourself.
 
         Returns:
-            A claim with a `token` that rises with every claim, and the `committed` offset. None
-            if another process is the consumer.
+            The consumer's claim, with a `token` that rises with every new consumer, and the
+            `committed` offset. None if another process is the consumer.
 
         Raises:
             NotFound: There is no such topic.

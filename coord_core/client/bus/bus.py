@@ -231,7 +231,7 @@ class AsyncDistributedMessageBus(Handle):
             print(await bus.producer("greet").send("hello"))
 
     The cluster only stores which process consumes which address. Consumers of the same
-    address take turns. A message that has no consumer is not stored: use a topic for that.
+    address alternate. A message that has no consumer is not stored: use a topic for that.
 
     Made by `AsyncClient.bus`.
     """
@@ -328,7 +328,7 @@ class AsyncDistributedMessageBus(Handle):
         Returns when all processes on the bus know this consumer.
 
         Args:
-            address: Name of your choice. Several consumers of one address take turns.
+            address: Name of your choice. Several consumers of one address alternate.
             handler: Function or coroutine function. An exception is raised at the sender as
                 `RemoteError`.
             concurrency: How many messages it handles at a time. None: 64 for a coroutine

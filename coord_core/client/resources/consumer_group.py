@@ -49,7 +49,7 @@ class Position(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """The result of `claim`: this process is the one consumer of the group."""
+    """A consumer's claim, the result of `claim`: this process is the one consumer of the group."""
 
     #: The fencing token of this consumer. It rises each time that a consumer acquires the group.
     token: int

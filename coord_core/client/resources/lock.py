@@ -77,8 +77,8 @@ class AsyncDistributedLock(AsyncLockHandle):
     If the holder's process dies, the lock is free after the session's TTL (15 s by
     default).
 
-    Made by `AsyncClient.lock`. Several tasks can share an object: each waits for its turn. `async with
-    lock as grant:` acquires and releases.
+    Made by `AsyncClient.lock`. Several tasks can share an object, and get the lock one after the other.
+    `async with lock as grant:` acquires and releases.
     """
 
     def __init__(

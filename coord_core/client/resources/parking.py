@@ -381,8 +381,8 @@ class AsyncParkingLot(Handle):
             takeover: Replace the current consumer.
 
         Returns:
-            A claim with a `token` that rises with every claim, and the `committed` offset. None
-            if another process is the consumer.
+            The consumer's claim, with a `token` that rises with every new consumer, and the
+            `committed` offset. None if another process is the consumer.
         """
         self._follow_successor()
         operation = ParkingClaim(self._full_path, self._owner, check_bool("takeover", takeover))

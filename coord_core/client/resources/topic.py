@@ -456,8 +456,8 @@ class AsyncDistributedTopic(Handle):
                 next consumer continues there. None: commit the start yourself.
 
         Returns:
-            A claim with a `token` that rises with every claim, and the `committed` offset. None
-            if another process is the consumer.
+            The consumer's claim, with a `token` that rises with every new consumer, and the
+            `committed` offset. None if another process is the consumer.
 
         Raises:
             NotFound: There is no such topic.
