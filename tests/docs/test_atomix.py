@@ -14,9 +14,9 @@ class Table:
     """Runs rows, which are named by their call of Atomix, in one Python namespace."""
 
     def __init__(self, client):
-        section = (ROOT / "docs/guide/locks.md").read_text().partition("\n### Atomix\n")[2].partition("\n#")[0]
-        self.rows = dict(re.findall(r"^\| `([\w.]+)\(.*?` \| `(.+?)` \|", section, re.MULTILINE))
-        assert len(self.rows) == section.count("\n| `")
+        page = (ROOT / "docs/guide/atomix.md").read_text()
+        self.rows = dict(re.findall(r"^\| `([\w.]+)\(.*?` \| `(.+?)` \|", page, re.MULTILINE))
+        assert len(self.rows) == page.count("\n| `")
         self.not_run = set(self.rows)
         self.names = {"client": client, "DistributedLock": coord_core.DistributedLock, "Consistency": coord_core.Consistency}
 
