@@ -187,3 +187,15 @@ def test_leadership_transfer_is_aborted_after_the_election_timeout_plus_extra_ti
     assert leader.transferee == 2
     cluster.tick(1)
     assert (leader.transferee, leader.role) == (0, RaftRole.LEADER)
+
+
+@pytest.mark.parametrize(("write_ticks", "message_ticks"), [(1_180, 0), (0, 98), (400, 98)], ids=["disks", "network", "both"])
+def test_majority_elects_a_leader_at_the_bounds_of_the_guarantee(write_ticks: int, message_ticks: int) -> None:
+    """With the default tick of 50 ms: writes of 59 s, round trips of 9.8 s, and such round trips with writes of 20 s."""
+    cluster = SlowCluster(3)
+    cluster.write_ticks = dict.fromkeys(cluster.servers, write_ticks)
+    cluster.message_ticks = message_ticks
+    hour = 72_000
+    assert cluster.run(hour, cluster.has_leader)
+    cluster.kill_leader()
+    assert cluster.run(hour, cluster.has_leader)
