@@ -3,6 +3,7 @@
 import json
 from typing import Any
 
+import pendulum
 import pytest
 from coord_airflow.compat import AirflowSkipException
 
@@ -15,17 +16,17 @@ from tests.coord_airflow.leader.sensors import Scheduled
 
 @pytest.mark.parametrize(("outcome", "result"), [(True, "skips"), (False, "fails"), (None, "waits")])
 def test_run_follows_a_recorded_outcome_while_no_deployment_leads(campaign: Any, outcome: bool | None, result: str):
-    eu, first = campaign("eu"), Scheduled("eu")
+    due = pendulum.now("UTC").add(days=1).start_of("day")
+    eu, first = campaign("eu"), Scheduled("eu", due)
     assert first.check() == "passes"
     if outcome is not None:
         first.end(outcome)
     eu.resign()
-    assert Scheduled("us").check() == result
+    assert Scheduled("us", due).check() == result
 
 
 @pytest.mark.parametrize(("option", "deferrable"), [("soft_fail", False), ("soft_fail", True), ("never_fail", True)])
 def test_timeout_without_a_leader_is_a_skip_with_soft_fail_or_never_fail(client: coord_core.Client, option: str, deferrable: bool):
-    """Airflow itself ignores `never_fail` at the timeout of a sensor that is not deferrable."""
     run = Scheduled("us", timeout=0, deferrable=deferrable, **{option: True})
     with pytest.raises(AirflowSkipException):
         run.sensor.execute(run.context)
