@@ -3,7 +3,7 @@
 Rules:
 - Only this grants locks and permits to jobs, and charges their rates.  It checks the real locks, semaphores and rate limiters, so
   turns and claims decide only about the order, and no rule of `scheduler` can exceed a limit.
-- Only real holders make a need "full".  So a claim, a rate or a pause never skips a task that is skipped at a full limit.
+- Only real holders make a need "full".  So a task that skips at a full limit still waits for a claim, a rate or a pause.
 - A job that has a turn gives way only to firm claims.  A new job also gives way to all claims, to the lines, to its own queue,
   and to the earlier jobs of its locks.
 - A turn ends when its job starts, is parked again, or is done.  Otherwise it stays for its grace period, without its claims.

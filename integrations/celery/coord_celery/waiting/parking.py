@@ -156,7 +156,10 @@ def park_at_lock(task: Task, lock: str, *, timeout: float | None, joins: str | N
 
 
 def end_waits(app: Celery, task_ids: Iterable[object]) -> None:
-    """Send these tasks to a worker now, if they wait for their needs.  Raises `CoordError`."""
+    """Send these tasks to a worker now, if they wait for their needs.  Raises `CoordError`.
+
+    This is for revoked tasks: workers remember a revocation for three hours, and a task can wait for days.
+    """
     jobs = Jobs(app.coord_link.client())
     labels = [_label_of(task_id) for task_id in task_ids]
     jobs.expire(parking_path(app), labels)
