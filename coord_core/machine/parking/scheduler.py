@@ -3,7 +3,7 @@
 This package's `__init__.py` explains the terms.  ADR 95 has the promises, an example and the costs.  `base/bounds.py` has the
 numbers.
 
-Who is next:
+The order of jobs:
 
 - The jobs of a queue wait in order, and only the first one competes.  It waits in the line of one need that has no capacity.  When
   this need has capacity, the job gets its turn, or moves to the line of another need.
