@@ -43,6 +43,7 @@ from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.greenlet_session import GreenletSession
 from coord_celery.worker.membership import Membership, WorkerInfo
 from coord_celery.worker.session import WorkerSession
+from coord_celery.worker.stopped_tasks import StoppedTasks
 from coord_celery.workflows.starter import Starter
 from coord_core.system import pidfds
 from coord_core.system.greenlets import patched_by
@@ -68,6 +69,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._observer: Observer | None = None
         self._shared_state: SharedState | None = None
         self._ack_pipe: AckPipe | None = None
+        self._stopped_tasks: StoppedTasks | None = None
 
     def include(self, worker: Any) -> bool:
         """Insert this step first: it starts before the pool forks, and stops after the pool has ended.
@@ -85,6 +87,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self._pool is Pool.PROCESSES:
             self._shared_state = _new_shared_state(settings.lease_margin_s)
             self._ack_pipe = AckPipe(self._shared_state.path.parent, self._shared_state.has_lost_lease)
+            self._stopped_tasks = StoppedTasks(self._shared_state, settings, worker.app.conf)
         self.info = WorkerInfo.of(worker)
         self.activity, batch = Activity(partial(slots_of, worker)), Batch()
         self._observer = worker.app.coord_observer = Observer(
@@ -100,7 +103,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._reporter = Reporter(session, self.membership, self.activity, batch, ConfigurationReport(worker, self.info))
         session.on_open = self.membership.join_later
         if self._shared_state is not None:
-            self._child_monitor = ChildMonitor(self._shared_state, session)
+            assert self._stopped_tasks is not None
+            self._child_monitor = ChildMonitor(self._shared_state, session, self._stopped_tasks)
             watchdog_pid = self._child_monitor.fork_watchdog()
             if is_pool_hidden(watchdog_pid, is_pool_forked=is_forked(worker)):
                 _refuse_guarded_tasks(worker)
@@ -127,9 +131,15 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         `worker_deduplicate_successful_tasks`: Celery may then skip a run, and nothing would acknowledge its message.
         """
         defers_ack = (self._ack_pipe is None or worker.use_eventloop) and not worker.app.conf.worker_deduplicate_successful_tasks
-        records, observer = bool(settings.events_topic), self._observer
         for task in worker.app.tasks.values():
-            callbacks.prepare(task, defers_ack=defers_ack, pool_processes=self._ack_pipe, records=records, observer=observer)
+            callbacks.prepare(
+                task,
+                defers_ack=defers_ack,
+                pool_processes=self._ack_pipe,
+                records=bool(settings.events_topic),
+                observer=self._observer,
+                stopped_tasks=self._stopped_tasks,
+            )
 
     def listen(self, hub: Any) -> None:
         """Called whenever the worker's event loop starts."""

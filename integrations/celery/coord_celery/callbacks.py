@@ -30,6 +30,7 @@ from coord_celery.running.unstarted import abandon, keeps_result
 from coord_celery.stamps import stamp_in
 from coord_celery.tasks import hooks
 from coord_celery.tasks.task import GuardedTask
+from coord_celery.worker.stopped_tasks import StoppedTasks
 from coord_celery.workflows import pending, steps
 from coord_celery.workflows.sending import send_step
 
@@ -89,6 +90,7 @@ def prepare(
     pool_processes: PoolProcesses | None = None,
     records: bool = False,
     observer: Observer | None = None,
+    stopped_tasks: StoppedTasks | None = None,
 ) -> None:
     """Prepare a task at the start of a worker.  `records`: whether the worker records events."""
     record, observe = Recording.of if records else None, None if observer is None else observer.observe
@@ -100,7 +102,8 @@ def prepare(
     else:
         check_plain(task)
         duties = Duties(record=record, observe=observe)
-    use_request(task, replace(duties, lost_after_success=steps.on_killed_after_success))
+    explain_loss = None if stopped_tasks is None else stopped_tasks.explain
+    use_request(task, replace(duties, lost_after_success=steps.on_killed_after_success, explain_loss=explain_loss))
 
 
 def on_received(request: Any) -> bool:

@@ -18,13 +18,14 @@ import time
 import weakref
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 from celery import Celery
 
 from coord_celery.pool.deferred_acks import send_ack
-from coord_celery.pool.shared_state import STATE_VARIABLE, LeaseFence, Renewals, SharedState, Slot, boottime_ns
+from coord_celery.pool.shared_state import STATE_VARIABLE, LeaseFence, Renewals, SharedState, Slot, StopCause, boottime_ns
 from coord_celery.pool.watchdog import SIGNALS
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
@@ -272,7 +273,7 @@ class PoolChildConnection:
             return None
         self._fences.append(fence)
         self._write_on_lost_policy()
-        return lambda: os.kill(os.getpid(), SIGNALS[fence])
+        return partial(self._stop_process, fence)
 
     def remove_fence(self, fence: LeaseFence) -> None:
         if fence:
@@ -289,6 +290,11 @@ class PoolChildConnection:
 
     def close(self) -> None:
         """Does nothing: the main process closes the attachment when this child has ended."""
+
+    def _stop_process(self, fence: LeaseFence) -> None:
+        if fence is LeaseFence.ABORT:
+            self.slot().set_kill_cause(StopCause.LOCK_TAKEN)
+        os.kill(os.getpid(), SIGNALS[fence])
 
     def _wait_for_session(self) -> int:
         deadline_ns = boottime_ns() + int(SESSION_WAIT_S * 1e9)

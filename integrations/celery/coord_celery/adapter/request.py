@@ -8,7 +8,8 @@ The class does up to four things for a task (`Duties`):
 - It reports how the task has ended to an observer.
 
 It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis (`redis_faults.py`).  And it
-reports a task as revoked if the process that should run it has found that out (`Revoked`).
+reports a task as revoked if the process that should run it has found that out (`Revoked`).  If coord has killed the task's
+process, the task's `WorkerLostError` says so.
 """
 
 import contextlib
@@ -20,7 +21,7 @@ from functools import partial
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
-from billiard.einfo import ExceptionWithTraceback
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import Task
 from celery.exceptions import Ignore, Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
@@ -115,6 +116,9 @@ class Duties:
     #: Is called with the request if its pool process is lost after it has stored SUCCESS.  Celery 5.7 sends no signal then.  This
     #: alone is no reason to change the `Request` of a plain task.
     lost_after_success: Callable[[Any], None] | None = field(default=None, compare=False)
+    #: Is called for a task whose pool process is lost, with its name and id, the pid, and when the process has accepted it.
+    #: Returns the text of the task's error; None to keep Celery's.
+    explain_loss: Callable[[str, str, int, float], str | None] | None = field(default=None, compare=False)
 
 
 class CoordRequest:
@@ -146,6 +150,8 @@ class CoordRequest:
     _recording: Recording | None = None
     _observation: Observation | None = None
     _details: Any = None
+    #: When a pool process has accepted the task, on the clock `time.monotonic`.
+    _accepted_s = 0.0
 
     def __init_subclass__(cls) -> None:
         """Celery derives a class whose `on_success` does not call ours, and that sends no event unless events are on."""
@@ -180,6 +186,7 @@ class CoordRequest:
     # --- Celery's methods ---------------------------------------------------------------------------------------------------------
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
+        self._accepted_s = time_accepted
         self._is_too_early = self._is_deferred
         if self._observation is not None:
             self._observation.started()
@@ -220,8 +227,9 @@ class CoordRequest:
     def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
         """Acknowledge, because the pool process may be dead.  After a cold shutdown the message goes back to the broker instead."""
         _accepted.pop(self.request_dict.get(DELIVERY, ""), None)
-        error = exc_info.exception.exc if isinstance(exc_info.exception, ExceptionWithTraceback) else exc_info.exception
         self._details = attached_to(exc_info)
+        exc_info = self._with_cause_of_loss(exc_info)
+        error = _error_of(exc_info)
         try:
             if isinstance(error, Revoked):
                 self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
@@ -247,6 +255,21 @@ class CoordRequest:
     def store_errors(self) -> bool:
         keeps_result = self.coord_duties.keeps_result
         return bool(super().store_errors) and not (keeps_result is not None and keeps_result(self))  # type: ignore[misc]
+
+    def _with_cause_of_loss(self, exc_info: Any) -> Any:
+        """Return the failure, or another `WorkerLostError` in its place if coord has killed the task's process."""
+        explain = self.coord_duties.explain_loss
+        if explain is None or self.worker_pid is None:
+            return exc_info
+        if not isinstance(_error_of(exc_info), WorkerLostError):
+            return exc_info
+        text = explain(self.task.name, str(self.id), self.worker_pid, self._accepted_s)
+        if text is None:
+            return exc_info
+        try:
+            raise WorkerLostError(text) from None
+        except WorkerLostError:
+            return ExceptionInfo()
 
     def _reason_to_requeue(self, error: BaseException) -> str | None:
         if isinstance(error, WorkerLostError) and self._was_stopped_before_its_body():
@@ -345,9 +368,21 @@ def runs_tasks() -> bool:
 
 def running_here() -> list[tuple[float, str, str]]:
     """Return the start time, name and id of each task that the worker of this process is running.  Any thread may call it."""
+    return [(each.time_start, each.name, str(each.id)) for each in _active_requests() if each.time_start]
+
+
+def task_of_process(pid: int) -> tuple[str, str] | None:
+    """Return the name and id of the task that a pool process is running, if the worker knows it.  Any thread may call it."""
+    requests = [request for request in _active_requests() if request.worker_pid == pid]
+    if len(requests) != 1:  # with more than one, the worker has yet to read a result
+        return None
+    return requests[0].task.name, str(requests[0].id)
+
+
+def _active_requests() -> list[Any]:
     while True:
         with contextlib.suppress(RuntimeError):  # another thread has changed the set meanwhile
-            return [(each.time_start, each.name, str(each.id)) for each in worker_state.active_requests if each.time_start]
+            return list(worker_state.active_requests)
 
 
 def prefetched_here() -> set[str]:
@@ -365,6 +400,13 @@ def _pop_request(name: str) -> CoordRequest | None:
     request = _unstarted.pop(name, None)
     _accepted.pop(name, None)
     return request
+
+
+def _error_of(exc_info: Any) -> BaseException:
+    error: BaseException = exc_info.exception
+    if isinstance(error, ExceptionWithTraceback):
+        error = error.exc
+    return error
 
 
 def _sends_task_events(dispatcher: Any) -> bool:

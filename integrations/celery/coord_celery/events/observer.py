@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore, Reject, Retry, WorkerLostError
 from celery.utils.saferepr import saferepr
 from kombu.utils.encoding import safe_str
 from msgspec.structs import replace
@@ -21,6 +21,7 @@ from coord_celery.reports.activity import Activity
 from coord_celery.reports.outcomes import FAILURES, Batch, Outcome, Run, Runs, entry_key, kind_key, text_of
 from coord_celery.stamps import call_in
 from coord_celery.worker.membership import SECONDS_MAX
+from coord_celery.worker.stopped_tasks import STOPPED_BY_COORD
 
 _NO_DETAILS = Details()
 
@@ -44,6 +45,8 @@ class Observer:
     def describe(self, error: BaseException) -> str:
         """The text starts with the error's type, also if its `repr` does not."""
         kind = type(error).__name__
+        if isinstance(error, WorkerLostError) and str(error).startswith(STOPPED_BY_COORD):  # this text is ours, and has no secrets
+            return text_of(f"{kind}: {error}")
         text = saferepr(error) if self._has_texts else kind
         return text_of(text if text.startswith(kind) else f"{kind}: {safe_str(error)}")  # type: ignore[no-untyped-call]
 

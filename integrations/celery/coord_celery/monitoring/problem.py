@@ -6,6 +6,8 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Literal
 
+from coord_celery.pool.shared_state import StopCause
+from coord_celery.worker.stopped_tasks import REASONS, STOPPED_BY_COORD
 from coord_core.text import show_duration
 
 #: error: tasks cannot start until somebody acts.  warning: work has failed, is late, was lost or has run twice.
@@ -38,6 +40,16 @@ _KNOWN_ERRORS = {
     "WorkerLostError": ("its process was killed", "The usual reason is a lack of memory"),
     "DoesNotExist": _MISSING_ROW,
     "NoResultFound": _MISSING_ROW,
+}
+_SEE_EVENTS = "If an operator has done that, the console's page Events says who and why"
+#: The advice for a task that coord has killed.
+_ADVICE_FOR_STOPS = {
+    StopCause.SESSION_NOT_RENEWED: (
+        "coord was down or out of reach, or the worker was frozen. To let tasks survive a longer outage, raise `coord_session_ttl`"
+    ),
+    StopCause.SESSION_ENDED: _SEE_EVENTS,
+    StopCause.WORKFLOW_NOT_RENEWED: "coord did not answer, or the task kept the GIL for too long. Raise the workflow's `hold`",
+    StopCause.LOCK_TAKEN: _SEE_EVENTS,
 }
 
 
@@ -159,7 +171,16 @@ def quoted(text: str) -> str:
 
 def explain_error(detail: str) -> tuple[str, str]:
     """Return what a well-known error means, for the end of a statement, and the advice.  Both are "" for others."""
+    if detail.startswith(f"WorkerLostError: {STOPPED_BY_COORD}"):
+        return ": coord stopped it", _advice_for_stop(detail)
     for name, (cause, advice) in _KNOWN_ERRORS.items():
         if detail.startswith(name):
             return f": {cause}", advice
     return "", ""
+
+
+def _advice_for_stop(detail: str) -> str:
+    for cause, reason in REASONS.items():
+        if reason in detail:
+            return _ADVICE_FOR_STOPS[cause]
+    return "The worker's log says why"

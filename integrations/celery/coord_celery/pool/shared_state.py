@@ -7,7 +7,7 @@ Rules
 -----
 - Every field is an aligned 64-bit integer, read and written in one piece.
 - A field has one writer at a time.  The main process writes the header and frees slots; a child writes the slot that it has
-  claimed.
+  claimed.  The exception is `KILL_CAUSE`: any process that kills the child may write it, and each of their causes is true.
 - A child writes to its slot *before* it acts: its attachment before its first acquire, its fence before each acquire.  So if the
   child dies, the main process knows what may have been granted to it.
 - Fields that belong together are read again until two readings agree.
@@ -82,6 +82,8 @@ class _Slot(IntEnum):
     DEADLINE_NS = 5
     #: The number of the run whose programs are killed if the child dies (`programs.py`).  0: none.
     RUN_NUMBER = 6
+    #: The `StopCause` for which coord has killed the child.
+    KILL_CAUSE = 7
     LENGTH = 8
 
 
@@ -93,6 +95,20 @@ class LeaseFence(IntEnum):
     RAISE = 1
     #: Kill the child with SIGKILL.
     ABORT = 2
+
+
+class StopCause(IntEnum):
+    """Why coord stops a child."""
+
+    NONE = 0
+    #: The lease of the worker's session is about to end.
+    SESSION_NOT_RENEWED = 1
+    #: The worker's session has ended before its lease.
+    SESSION_ENDED = 2
+    #: The lease of a workflow's step is about to end.
+    WORKFLOW_NOT_RENEWED = 3
+    #: The child has learned that its lock is broken, or that its workflow has lost its lock.  It stops itself.
+    LOCK_TAKEN = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,9 +300,13 @@ class Slot:
     def run_number(self) -> int:
         return self._words[_Slot.RUN_NUMBER]
 
+    @property
+    def kill_cause(self) -> StopCause:
+        return StopCause(self._words[_Slot.KILL_CAUSE])
+
     def occupy(self, pid: int) -> None:
         """Child: claim the slot.  The pid is written last, because it marks the slot as claimed."""
-        for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE, _Slot.DEADLINE_NS):
+        for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE, _Slot.DEADLINE_NS, _Slot.KILL_CAUSE):
             self._words[field] = 0
         self._words[_Slot.STARTED] = process_started(pid)
         self._words[_Slot.PID] = pid
@@ -309,6 +329,11 @@ class Slot:
         """Child: set it before the run can start a program, and 0 at its end."""
         self._words[_Slot.RUN_NUMBER] = number
 
+    def set_kill_cause(self, cause: StopCause) -> None:
+        """Any process: write why it is about to kill the child.  The first cause stays."""
+        if self.kill_cause is StopCause.NONE:
+            self._words[_Slot.KILL_CAUSE] = cause
+
     def free(self) -> None:
         """Main process: free the slot, when the child is dead and its locks are released."""
         self._words[_Slot.FENCE] = 0
@@ -319,3 +344,11 @@ class Slot:
         """Return when to stop this child; 0 (at once) if its session is not the current one."""
         at_ns = lease.fence_at_ns if self.session == lease.session else 0
         return min(at_ns, self._words[_Slot.DEADLINE_NS] or at_ns)
+
+    def cause_of_fence(self, lease: WorkerLease) -> StopCause:
+        """Return what sets the time `fence_at_ns`."""
+        if self.session != lease.session:
+            return StopCause.SESSION_ENDED
+        if self.fence_at_ns(lease) < lease.fence_at_ns:
+            return StopCause.WORKFLOW_NOT_RENEWED
+        return StopCause.SESSION_NOT_RENEWED

@@ -27,7 +27,7 @@ from typing import NoReturn
 
 from coord_celery.pool import programs
 from coord_celery.pool.processes import ProcessId
-from coord_celery.pool.shared_state import LeaseFence, SharedState, Slot, boottime_ns, process_started
+from coord_celery.pool.shared_state import LeaseFence, SharedState, Slot, StopCause, boottime_ns, process_started
 from coord_core.system import pidfds
 
 #: The signal that raises LockLost in tasks with on_lost="raise".  Celery uses SIGUSR1 in children (soft time limits), not this one.
@@ -46,10 +46,37 @@ SIGNALS = {LeaseFence.ABORT: signal.SIGKILL, LeaseFence.RAISE: LOST_SIGNAL}
 
 def enforce(shared_state: SharedState, now_ns: int) -> list[Slot]:
     """Signal every child whose lease is about to end; return the children that still existed."""
-    # Read the lease after the slot's `fence` flag.  Otherwise a child that has just locked under a new session could be stopped for
-    # the old lease.
-    overdue = (slot for slot in shared_state.occupied() if slot.fence and slot.fence_at_ns(shared_state.lease()) <= now_ns)
-    return [slot for slot in overdue if send(slot, SIGNALS[slot.fence])]
+    stopped = []
+    for slot in shared_state.occupied():
+        fence = slot.fence
+        if not fence:
+            continue
+        # Read the lease after the slot's fence.  Otherwise a child that has just locked under a new session could be stopped for
+        # the old lease.
+        lease = shared_state.lease()
+        if now_ns < slot.fence_at_ns(lease):
+            continue
+        if stop(slot, fence, slot.cause_of_fence(lease)):
+            stopped.append(slot)
+    return stopped
+
+
+def stop(slot: Slot, fence: LeaseFence, cause: StopCause) -> bool:
+    """Send the fence's signal to the slot's process; return False if it no longer exists.
+
+    The cause of a kill is written first, because the worker reads it as soon as the process is dead.
+    """
+    if fence is LeaseFence.ABORT and _is_alive(slot):
+        slot.set_kill_cause(cause)
+    return send(slot, SIGNALS[fence])
+
+
+def _is_alive(slot: Slot) -> bool:
+    """Unlike `is_running`, this is False for a process that something else has killed, and that its parent has yet to reap."""
+    if sys.platform == "linux":
+        return not ProcessId(slot.pid, slot.started).has_ended()
+    else:
+        return is_running(slot)
 
 
 def next_fence_ns(shared_state: SharedState, now_ns: int, longest_ns: int) -> int:

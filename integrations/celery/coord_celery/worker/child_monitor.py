@@ -17,9 +17,10 @@ from collections import deque
 
 from coord_celery.cleanup import CleanupThread
 from coord_celery.pool import programs, watchdog
-from coord_celery.pool.shared_state import SharedState, Slot, boottime_ns
+from coord_celery.pool.shared_state import LeaseFence, SharedState, Slot, boottime_ns
 from coord_celery.worker.exits import new_exits
 from coord_celery.worker.session import WorkerSession
+from coord_celery.worker.stopped_tasks import StoppedTasks
 from coord_core import errors
 
 logger = logging.getLogger("coord.celery")
@@ -30,12 +31,13 @@ TICK_MS = 100
 class ChildMonitor:
     """Watches the children that have a slot in the shared state."""
 
-    def __init__(self, shared_state: SharedState, session: WorkerSession) -> None:
+    def __init__(self, shared_state: SharedState, session: WorkerSession, stopped_tasks: StoppedTasks) -> None:
         self._shared_state = shared_state
         self._session = session
+        self._stopped_tasks = stopped_tasks
         self._exits = new_exits()
         self._indexes: set[int] = set()
-        #: (pid, start time, session) of processes that were logged as stopped and have not ended yet.
+        #: (pid, start time, session) of the processes whose task was logged as getting `LockLost`, until they end.
         self._logged_fenced: set[tuple[int, int, int]] = set()
         #: A separate cleanup thread, so that dead children do not queue behind thousands of reservations.
         self._cleanup = CleanupThread()
@@ -74,13 +76,20 @@ class ChildMonitor:
                 self._stopping.wait(TICK_MS / 1000)
 
     def _tick(self) -> None:
-        self._shared_state.publish_lease(*self._session.lease())
-        for slot in watchdog.enforce(self._shared_state, boottime_ns()):
-            self._log_stopped_child(slot)
+        session, end_ns = self._session.lease()
+        if not session:
+            self._enforce()  # only the last lease shows whether the session was lost because that has run out
+        self._shared_state.publish_lease(session, end_ns)
+        self._enforce()
         self._watch_new_children()
         for slot in self._exits.wait(TICK_MS):
             self._handle_exit(slot)
         self._replace_watchdog()
+
+    def _enforce(self) -> None:
+        for slot in watchdog.enforce(self._shared_state, boottime_ns()):
+            if slot.fence is LeaseFence.RAISE:
+                self._log_lock_lost(slot)
 
     def _watch_new_children(self) -> None:
         for slot in self._shared_state.occupied():
@@ -91,25 +100,20 @@ class ChildMonitor:
             if not is_watched:
                 self._release_dead_child(slot)
 
-    def _log_stopped_child(self, slot: Slot) -> None:
-        """Log once that a child is stopped.  This thread and the watchdog both signal it until it has ended or holds no lock."""
+    def _log_lock_lost(self, slot: Slot) -> None:
+        """Log it once.  This thread and the watchdog both signal the child until it has ended or holds no lock."""
         holder = (slot.pid, slot.started, slot.session)
         if holder not in self._logged_fenced:
             self._logged_fenced.add(holder)
-            logger.error(
-                "the coord session ends: stopping pool process %d, which holds a lock (on_lost=%s)",
-                slot.pid,
-                slot.fence.name.lower(),
-            )
+            self._stopped_tasks.log_lock_lost(slot.pid, slot.cause_of_fence(self._shared_state.lease()))
 
     def _handle_exit(self, slot: Slot) -> None:
-        if slot.fence and slot.fence_at_ns(self._shared_state.lease()) <= boottime_ns():
-            self._log_stopped_child(slot)  # The watchdog has stopped this child, but does not write to the log itself.
         self._logged_fenced = {holder for holder in self._logged_fenced if holder[:2] != (slot.pid, slot.started)}
         self._release_dead_child(slot)
 
     def _release_dead_child(self, slot: Slot) -> None:
         """Kill the programs of the dead child's run, then release its locks, then its slot."""
+        self._stopped_tasks.record(slot)
         if slot.run_number:
             self._cut_short.append(slot)
             self._killer.put(f"the programs of pool process {slot.pid}", self._kill_programs)

@@ -21,6 +21,7 @@ from typing import Any
 from coord_celery.errors import LockLost
 from coord_celery.link import AppLink, PoolChildConnection, ProcessConnection
 from coord_celery.messages import random_id
+from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.pool.shared_state import LeaseFence, boottime_ns
 from coord_celery.stamps import WorkflowRun
 from coord_celery.workflows import pending
@@ -55,9 +56,12 @@ current = _CurrentStep()
 class Holding:
     """One step in this process, or the starter: call `enter`, run it, and call `leave` in any case."""
 
-    def __init__(self, link: AppLink, run: WorkflowRun, task_id: str, number: str | None, receipt: Any = None) -> None:
+    def __init__(
+        self, link: AppLink, run: WorkflowRun, task_id: str, number: str | None, receipt: Any = None, task_name: str = WORKFLOW_TASK
+    ) -> None:
         """`number`, `receipt`: the stamps of the step's message (`pending.py`), if it has them."""
         self.run, self.task_id, self.number = run, task_id, number or _digest(task_id)
+        self.task_name = task_name
         #: Whether the step's record existed when the step started.
         self.has_record = False
         #: Whether the step's message was parked or sent back to the broker.
@@ -279,7 +283,7 @@ class Holding:
             if self._ended.is_set():
                 return
             what = "is stopped" if self._stop else "continues, because only the prefork pool can stop it"
-            logger.error("Task %s %s: %s", self.task_id, what, error)
+            logger.error("Task %s[%s] %s: %s", self.task_name, self.task_id, what, error)
             if self._stop is not None:
                 # A killed process cannot end its lease, so do that first.  If the cluster is slow, the watchdog kills this one.
                 self._set_deadline(min(self.stop_at_ns, boottime_ns() + int(_REPORT_S * 1e9)))

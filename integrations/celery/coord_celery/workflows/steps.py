@@ -77,7 +77,8 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
         return _trace_and_propagate_failure(
             task, _build_substitute_tracer(task, partial(_fail_step, error, request)), uuid, args, kwargs, request
         )
-    holding = Holding(task.app.coord_link, run, str(uuid), stamp_in(request, STEP_STAMP), stamp_in(request, RECEIPT_STAMP))
+    number, receipt = stamp_in(request, STEP_STAMP), stamp_in(request, RECEIPT_STAMP)
+    holding = Holding(task.app.coord_link, run, str(uuid), number, receipt, task.name)
     holding.on_late_end = partial(calls.end, task.app, run)
     try:
         return _trace_and_propagate_failure(task, _admit_step(task, holding, request) or tracer, uuid, args, kwargs, request)
