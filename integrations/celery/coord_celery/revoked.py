@@ -6,7 +6,8 @@ then the task looks as if it would run.  And if the workers are replaced meanwhi
 The process that revokes a task writes its id before `revoke` returns.  Workers write it too, because the command may come from
 another program.
 
-The ids are spread over `_BUCKETS` values, which keep the last `_IDS_MAX` each.  So a namespace stores at most 230 KB.
+The ids are spread over `_BUCKETS` values, which keep the last `_IDS_MAX` each.  So a namespace stores at most 230 KB.  The
+spread is uneven: an id is forgotten after 25,600 later ones on average, but only the first 10,000 are safe.
 """
 
 import hashlib
@@ -50,7 +51,7 @@ def is_terminated(client: Client, task_id: str) -> bool:
 def record(client: Client, task_ids: Iterable[str], *, terminate: bool) -> None:
     """Store that these tasks are revoked.  Writes nothing if that is known."""
     by_path = defaultdict(list)
-    for digest in map(_digest, task_ids):
+    for digest in dict.fromkeys(map(_digest, task_ids)):  # an id may be given both as a UUID and as text
         by_path[_bucket_path(digest)].append(digest + (_TERMINATED if terminate else _REVOKED))
     for path, new in by_path.items():
         value = client.value(path)

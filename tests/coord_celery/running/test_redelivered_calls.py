@@ -390,7 +390,7 @@ def test_call_that_is_revoked_while_it_waits_does_not_run_on_the_next_worker(app
 
 
 def test_revoked_call_and_the_next_one_both_run_if_no_worker_knows_of_the_revocation(app, declare, ran):
-    """A first delivery does not ask the cluster."""
+    """The first delivery of a call that has no ETA and has not waited does not ask the cluster."""
     sync = declare()
     sync.delay(7, "cancelled").revoke()
     sync.delay(7, "wanted")

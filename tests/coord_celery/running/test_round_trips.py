@@ -1,4 +1,4 @@
-"""The round trips to the cluster that a guarded task needs: only those for its lock, whatever happened to it before.
+"""The round trips to the cluster that a guarded task needs: those for its lock, and one read after a wait.
 
 The task runs in the test's process, from the message that its publish has left with a broker in memory.
 """
@@ -61,6 +61,13 @@ def test_singleton_costs_one_round_trip_to_publish_one_to_start_and_one_to_end(t
     assert sent_requests == ["ValueSet"]
     run_next(task)
     assert sent_requests == ["ValueSet", "AcquireAll", "LockRelease"]
+
+
+def test_call_with_an_eta_costs_one_read_more(task, sent_requests):
+    """The read is for a revocation that the worker may have forgotten."""
+    task.apply_async(countdown=1)
+    run_next(task)
+    assert sent_requests == ["ValueSet", "ValueGet", "AcquireAll", "LockRelease"]
 
 
 @pytest.fixture
@@ -145,7 +152,7 @@ def test_pool_process_sends_no_traceback_for_a_task_that_waits(app, waits):
     assert (failure.type, failure.tb is None, "admission" in failure.traceback) == (Ignore, waits, False)
 
 
-def test_task_that_has_waited_costs_only_one_extra_request(task, sent_requests, client):
+def test_task_that_has_waited_costs_only_one_read_and_one_request_more(task, sent_requests, client):
     task.delay()
     with client.lock(task.guard.gate_path(task.name, task.coord_key((), {}))):
         run_next(task)
@@ -153,10 +160,10 @@ def test_task_that_has_waited_costs_only_one_extra_request(task, sent_requests, 
         decode_message(next(pieces).message).with_turn(expired=False).publish(task.app, producer)
     sent_requests.clear()
     run_next(task)
-    assert sent_requests == ["AcquireAll", "Unpark", "ReleaseFor"]
+    assert sent_requests == ["ValueGet", "AcquireAll", "Unpark", "ReleaseFor"]
 
 
-def test_backlog_is_parked_with_one_request_and_starts_with_another(app, sent_requests, monkeypatch):
+def test_backlog_is_parked_with_one_request_and_starts_with_a_read_and_another_request(app, sent_requests, monkeypatch):
     monkeypatch.setattr(admission, "BACKLOG_S", 3600)
 
     @limited_task(app, name="book", limit=1, shared=False)
@@ -172,7 +179,8 @@ def test_backlog_is_parked_with_one_request_and_starts_with_another(app, sent_re
     message = take(book)
     sent_requests.clear()
     run(book, message)
-    assert [name for name in sent_requests if not name.startswith(("Parking", "Unsub"))] == ["AcquireAll", "ReleaseFor"]
+    of_the_run = [name for name in sent_requests if not name.startswith(("Parking", "Unsub"))]
+    assert of_the_run == ["ValueGet", "AcquireAll", "ReleaseFor"]
 
 
 def test_retry_that_has_waited_for_its_earlier_attempt_is_not_skipped_for_a_faster_call(app, ran):

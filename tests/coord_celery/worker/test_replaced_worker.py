@@ -104,6 +104,28 @@ def test_revoked_calls_end_as_revoked_on_the_next_worker(shop, pool):
     assert ({each.state for each in revoked}, total.state) == ({states.REVOKED}, states.FAILURE)
 
 
+@on_both_brokers
+def test_calls_that_have_waited_end_as_revoked_at_their_first_delivery_to_the_next_worker(shop):
+    """The call whose turn has come is in a queue that only the next worker reads."""
+    queue = f"{shop.environment['SHOP_QUEUE']}-next"
+    worker, gate = shop.start_worker("-c", "2", "-Q", f"{shop.environment['SHOP_QUEUE']},{queue}"), shop.gate()
+    holder = shop.task("in_turn").delay("order", gate)
+    shop.run_of(holder.id)
+    waiting = shop.task("in_turn").apply_async(("order",), queue=queue)
+    shop.wait_parked(waiting)
+    until(lambda: shop.app.control.cancel_consumer(queue, destination=[f"{worker.name}@localhost"], reply=True), "it is cancelled")
+    shop.open_gate(gate)
+    holder.get(timeout=60)
+    scheduled = shop.task("guarded").apply_async(("order",), countdown=1, queue=queue)
+
+    worker.stop()
+    shop.app.control.revoke([waiting.id, scheduled.id])
+    shop.start_worker("-c", "1", "-Q", queue)
+    until(lambda: waiting.ready() and scheduled.ready(), "both calls end")
+    assert (waiting.state, scheduled.state, task_ids_of_runs(shop, "order")) == (states.REVOKED, states.REVOKED, [holder.id])
+    until(lambda: not shop.waiting(), "the turn is given up")
+
+
 def test_revoked_step_ends_its_workflow_on_the_next_worker(shop):
     worker, shut_down = start_busy_worker(shop)
     queue = shop.environment["SHOP_QUEUE"]

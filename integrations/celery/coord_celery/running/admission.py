@@ -16,7 +16,7 @@ from typing import cast
 from celery.exceptions import Ignore, Retry
 
 from coord_celery.adapter.request import Revoked
-from coord_celery.copies import is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
+from coord_celery.copies import is_delivered_again, is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
@@ -125,15 +125,21 @@ def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
 
 
 def _check_revoked(run: Run) -> Outcome | None:
-    """Return the outcome of a revoked task that a worker has had before.  The workers that got the command may all be gone."""
-    if run.is_call:
-        return None
-    was_wait_ended = run.parked_header is not None and run.parked_header.expired  # a revocation ends it, as a timeout does
-    if not (was_wait_ended or may_be_redelivered(run.request)):
+    """Return the outcome of a revoked task that has waited.  The workers that got the command may have forgotten it, or be gone."""
+    if run.is_call or not _has_waited_anywhere(run):
         return None
     if not is_revoked(run.task._coord_link.client(), run.task_id):
         return None
     return run.check_copies() or Outcome(Action.DROP, error=Revoked(), reason="it is revoked")
+
+
+def _has_waited_anywhere(run: Run) -> bool:
+    """Whether the message has waited for its ETA, in the cluster, or in a worker.  A wait in the broker leaves no trace."""
+    if run.request.eta:
+        return True
+    if run.parked_header is not None or ATTEMPT_HEADER in run.headers:
+        return True
+    return may_be_redelivered(run.request) or is_delivered_again(run.task)
 
 
 def _identify(run: Run) -> Outcome | None:
