@@ -79,8 +79,9 @@ class BeatEntries:
         entries.add("report-7", "shop.report", crontab(hour=4, minute=0), args=[7])
         entries.disable("newsletter")
 
-    The beats must run with `celery beat -S coord`.  The leading beat notices a change within a second.  Calls raise
-    `InvalidRequest` for invalid arguments, and the errors of `DistributedValue` if the cluster does not answer.
+    The beats must run with `celery beat -S coord`.  The leading beat notices a change within a second, or later if it has thousands
+    of entries.  Calls raise `InvalidRequest` for invalid arguments, and the errors of `DistributedValue` if the cluster does not
+    answer.
     """
 
     def __init__(self, app: Celery) -> None:

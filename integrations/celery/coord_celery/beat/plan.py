@@ -38,7 +38,7 @@ class Plan:
     """All shards.  A beat creates a new plan when it becomes leader, when a write was refused, and when entries have changed.
 
     `was_set_back` says that the clock of this machine was set back by more than `SET_BACK_MS`.  `requests`: the entries that an
-    operator wants to run now, each with the number of the request.
+    operator wants to run now, each with the number of the request.  `former`: the plan that this one replaces.
     """
 
     def __init__(
@@ -50,14 +50,16 @@ class Plan:
         *,
         was_set_back: bool = False,
         requests: Mapping[str, int] | None = None,
+        former: "Plan | None" = None,
     ) -> None:
         enabled = {name: entry for name, entry in entries.items() if entry.enabled}
         known = {name: replace(progress, removed=name not in entries) for name, progress in stored.entries.items()}
         progress = {name: progress for name, progress in known.items() if progress.until_ms > now_ms - _PROGRESS_RETENTION_MS}
         progress |= {name: _progress_for(known.get(name), entry, now_ms, was_set_back) for name, entry in enabled.items()}
         progress |= {name: progress[name].requested(each, now_ms) for name, each in (requests or {}).items() if name in enabled}
-        self._shard_plans = [
-            ShardPlan(place, {name: enabled[name] for name in place.progress if name in enabled}, settings, now_ms)
+        retries_ms = former._retries_ms() if former else {}
+        self._shard_plans: list[ShardPlan] = [
+            ShardPlan(place, {name: enabled[name] for name in place.progress if name in enabled}, settings, now_ms, retries_ms)
             for place in stored.places(progress)
         ]
 
@@ -70,11 +72,20 @@ class Plan:
         shard_plan.put_back(now_ms)
         return shard_plan.next_ms <= now_ms and self.next() is shard_plan
 
+    def _retries_ms(self) -> dict[str, int]:
+        return {name: at_ms for shard_plan in self._shard_plans for at_ms, name in shard_plan.retries()}
+
 
 class ShardPlan:
-    """The entries of one shard.  Writes raise `LeadershipLost` if another beat has written the shard since."""
+    """The entries of one shard.  Writes raise `LeadershipLost` if another beat has written the shard since.
 
-    def __init__(self, place: Place, entries: Mapping[str, BeatEntry], settings: BeatSettings, now_ms: int) -> None:
+    An open due time, such as that of a request to run now, is published after a pause.  `retries_ms` says when the former plan
+    would have published it.  If each new plan started the pause again, frequent changes would postpone the task for ever.
+    """
+
+    def __init__(
+        self, place: Place, entries: Mapping[str, BeatEntry], settings: BeatSettings, now_ms: int, retries_ms: Mapping[str, int]
+    ) -> None:
         self._map = place.layer
         self._shard = place.shard
         self._entries = entries
@@ -91,11 +102,18 @@ class ShardPlan:
         self._pauses_ms: dict[str, int] = {}
         self._refused: set[str] = set()
         for name in entries:
-            self._reschedule(name, now_ms)
+            if name in retries_ms and self._progress[name].open_ms:
+                heapq.heappush(self._heap, (min(retries_ms[name], now_ms + RETRY_MS), name))
+            else:
+                self._reschedule(name, now_ms)
 
     @property
     def next_ms(self) -> float:
         return self._heap[0][0] if self._heap else float("inf")
+
+    def retries(self) -> list[tuple[int, str]]:
+        """Return the time of the next attempt, and the name, of each entry that has an open due time."""
+        return [(at_ms, name) for at_ms, name in self._heap if self._progress[name].open_ms]
 
     def open(self, now_ms: int) -> Iterator[tuple[BeatEntry, int]]:
         """Store the due times as open, in one round trip; then yield each entry and due time.

@@ -39,6 +39,11 @@ POLL_S = 0.2
 #: How many batches of one shard to publish in one `tick`.  That takes a second or two.
 _BATCHES_MAX = 16
 
+#: After a read of the schedule, the next change waits until the due tasks are published.  It waits at most this many times as long
+#: as that read took, so a busy beat spends a fifth of its time on reading.  After a fast read, the limit is `_CHANGE_WAIT_MS`.
+_CHANGE_WAIT_FACTOR = 4
+_CHANGE_WAIT_MS = 500
+
 #: Pause after the broker could not be reached.
 _BROKER_PAUSE_S = 1.0
 
@@ -66,6 +71,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._log = ThrottledLog()
         #: When this beat last checked the schedule; 0 if it did not lead.
         self._ticked_ms = 0
+        #: When the last read of the schedule ended, and until when a change waits for the tasks that were due then.
+        self._read_at_ms = 0
+        self._changes_wait_until_ms = 0
         #: Why the last task was not sent: see `apply_async`.
         self._failure: Exception | None = None
         #: The `EntryProgress.unsent` of the last task.
@@ -148,15 +156,30 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             return POLL_S
         now_ms = _now_ms()
         was_set_back = now_ms < self._ticked_ms - SET_BACK_MS
-        if self._plan is None or was_set_back or election.entries_changed.is_set():
+        if self._plan is None or was_set_back or self._should_read_changes(election, self._plan, now_ms):
             election.entries_changed.clear()
             self._plan = self._read_plan(election, was_set_back)
+            self._read_at_ms = _now_ms()
+            wait_ms = max(_CHANGE_WAIT_MS, _CHANGE_WAIT_FACTOR * (self._read_at_ms - now_ms))
+            self._changes_wait_until_ms = self._read_at_ms + wait_ms
         self._ticked_ms = now_ms
         self._django_entries.check()
         wait_s = (self._plan.next().next_ms - _now_ms()) / 1000
         if wait_s > 0:
             return min(wait_s, POLL_S)
         return 0 if self._publish_due(election, self._plan) else _BROKER_PAUSE_S
+
+    def _should_read_changes(self, election: BeatElection, plan: Plan, now_ms: int) -> bool:
+        """Whether entries have changed, and the change need not wait any longer.
+
+        Without the wait, frequent changes would leave no time to publish.  Without its limit, a beat that is far behind, or cannot
+        reach the broker, would publish entries long after they were removed.
+        """
+        if not election.entries_changed.is_set():
+            return False
+        if plan.next().next_ms > self._read_at_ms:  # all tasks that were due at the last read are published
+            return True
+        return not self._read_at_ms <= now_ms < self._changes_wait_until_ms
 
     def _read_plan(self, election: BeatElection, was_set_back: bool) -> Plan:
         entries = entries_of(
@@ -165,7 +188,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._django_entries.known = entries.keys()
         stored = StoredProgress(election.client, self._settings)
         requests = requests_in(election.client.value(requests_path(self._settings.path)).get())
-        return Plan(stored, entries, self._settings, _now_ms(), was_set_back=was_set_back, requests=requests)
+        return Plan(stored, entries, self._settings, _now_ms(), was_set_back=was_set_back, requests=requests, former=self._plan)
 
     def _signing_keys(self) -> Keyring:
         """Return the signing keys.  While they cannot be read, the beat continues with the former ones."""
