@@ -419,3 +419,18 @@ _BY_CODE = _classes_by_name(CoordError)
 def error_from_wire(code: str, message: str, details: dict[str, Any]) -> CoordError:
     """Return the error that `code` names. An unknown code, from a newer server, becomes a plain `CoordError`."""
     return _BY_CODE.get(code, CoordError)(message, **details)
+
+
+#: How the client starts the message of an `OutcomeUnknown`.
+UNANSWERED_TEXT = "the request was sent, but not answered in time; it may or may not have been applied"
+SESSION_LOST_TEXT = "the request was sent, but then the session was lost; it may or may not have been applied"
+
+
+def failure_reason(error: BaseException) -> str:
+    """Return why a call has failed, without the statement that its request may have been applied.
+
+    This is for a message about an outcome that is certain, such as "the task was not sent".  Its reader would take the request for
+    the task.
+    """
+    text = str(error).replace(UNANSWERED_TEXT, "the cluster did not answer in time")
+    return text.replace(SESSION_LOST_TEXT, "the session was lost")

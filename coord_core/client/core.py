@@ -224,7 +224,7 @@ class Core:
                 each.cancel()
                 commits_later = self._driver is not None and consumer in self._driver.work
                 if last_error is not None and not commits_later:
-                    logger.warning("processed messages can come again: they were not committed: %s", last_error)
+                    logger.warning("processed messages can come again: their commit was not confirmed: %s", last_error)
 
     async def _close_after_work(self, timeout: float | None, grace_s: float, *, at_exit: bool = False) -> None:
         """Stop the work, then close: see `AsyncClient.close`.  `at_exit`: work that remains ends with the process."""

@@ -28,7 +28,7 @@ from coord_core.console.parked import parked_for
 from coord_core.console.receipts import set_receipt
 from coord_core.console.rendering import plural
 from coord_core.console.visit import Page, Rights, Visit, page
-from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, OutcomeUnknown, PermissionDenied
+from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, OutcomeUnknown, PermissionDenied, failure_reason
 from coord_core.health.explain import owner_in_sentence
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
 from coord_core.protocol.base import Owner
@@ -466,7 +466,7 @@ async def _write_audit_record(recorder: Recorder, reason: str, *, is_required: b
     except (CoordError, TimeoutError) as error:
         if is_required:
             _start_background_task(recorder.visit, retract_record())
-            why = error.message if isinstance(error, CoordError) else f"no answer within {show_duration(AUDIT_TIMEOUT_S)}"
+            why = failure_reason(error) if isinstance(error, CoordError) else f"no answer within {show_duration(AUDIT_TIMEOUT_S)}"
             raise _AuditRecordError(
                 f"Nothing was done, because the audit record could not be written to {recorder.topic}: {why.rstrip('.')}. "
                 "Try again, or choose below to act without it. Then only the console's log has your reason."

@@ -1,6 +1,7 @@
 """Airflow publishes events to a topic, and does not wait for the cluster."""
 
 import json
+import queue
 import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -97,3 +98,22 @@ def test_failures_and_skips_are_published_without_the_text_of_the_error(
     ]
     published = [json.loads(message.payload) for message in client.topic("/airflow/events").read()]
     assert published == [each | {"deployment": "tests"} for each in expected]
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [(coord_core.OutcomeUnknown, "may not have been published"), (coord_core.Unavailable, "was not published")],
+)
+def test_warning_says_whether_the_event_may_be_on_the_topic(error, outcome, monkeypatch):
+    warnings = queue.SimpleQueue()
+
+    def publish(*_, **__):
+        raise error("why")
+
+    monkeypatch.setattr(CoordHook, "_load_connection", lambda _: None)
+    monkeypatch.setattr(CoordHook, "publish", publish)
+    monkeypatch.setattr(events.logger, "warning", lambda text, *values: warnings.put(text % values))
+    listener = EventListener("/airflow/events")
+    listener.on_dag_run_failed(SimpleNamespace(dag_id="small", run_id="run"))
+    assert warnings.get(timeout=90) == f"the event dag_run_failed of DAG small {outcome}: why"
+    listener.before_stopping()

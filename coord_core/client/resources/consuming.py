@@ -553,7 +553,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             if error is None:
                 raise
             logger.warning(
-                "messages of %s can come again: they were processed, but not committed: %s", self._source.full_path, failure
+                "messages of %s can come again: they were processed, but may not be committed: %s", self._source.full_path, failure
             )
 
     async def _fetch_or_wait(self, *, return_if_idle: bool = False) -> Feed | None:

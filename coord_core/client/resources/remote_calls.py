@@ -330,7 +330,7 @@ class Callee:
         except NotFound:
             logger.debug("the call of %s was cancelled before member %d started it", due.name, self._member)
         except CoordError as error:
-            logger.warning("the result of %s on member %d cannot be sent to the caller: %s", due.name, self._member, error.message)
+            logger.warning("the result of %s on member %d may not reach the caller: %s", due.name, self._member, error.message)
 
     async def _invoke_callback(self, due: WorkDue, activity: Activity) -> WorkFinish:
         callback = self._callbacks.get(due.name) or partial(self._raise_unknown_callback, due.name)

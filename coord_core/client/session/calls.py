@@ -23,7 +23,7 @@ from coord_core.client.session.leader_link import READY, LastConnectError, Leade
 from coord_core.client.session.requests import CALL, CallId, Due, Kind, Queue, Ranges, Request
 from coord_core.client.session.settings import QUEUED_REQUESTS_MAX, QUEUED_SPARE, WINDOW_URGENT_MAX, SessionConfig
 from coord_core.client.session.window_quota import BEHIND_MAX, WAITING_MAX, RequestWindowQuota, waits
-from coord_core.errors import Busy, CoordError, LostError, OutcomeUnknown, Unavailable
+from coord_core.errors import SESSION_LOST_TEXT, UNANSWERED_TEXT, Busy, CoordError, LostError, OutcomeUnknown, Unavailable
 from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
 from coord_core.protocol.elections import ElectionEnter
@@ -440,8 +440,7 @@ def _outcome_if_unanswered(request: Request, reason: str, link: LeaderLink) -> O
     known = link.last_error if link.last_error.by_cluster else _last_refusal(request, link)
     if request.kind is Kind.ASK:
         return Unavailable(known.explain("the cluster did not answer in time"), reason=reason)
-    what = "the request was sent, but not answered in time; it may or may not have been applied"
-    return OutcomeUnknown(known.explain(what), reason=reason)
+    return OutcomeUnknown(known.explain(UNANSWERED_TEXT), reason=reason)
 
 
 def _error_after_session_loss(request: Request, error: LostError) -> CoordError:
@@ -449,7 +448,7 @@ def _error_after_session_loss(request: Request, error: LostError) -> CoordError:
     if request.kind is Kind.ASK or not (request.sends or request.is_resumed) or type(request.body) is Subscribe:
         return type(error)(error.message, **error.details)
     return OutcomeUnknown(
-        f"the request was sent, but then the session was lost; it may or may not have been applied ({error.message})",
+        f"{SESSION_LOST_TEXT} ({error.message})",
         lost=error.code,
         **{key: value for key, value in error.details.items() if key == "by"},
     )

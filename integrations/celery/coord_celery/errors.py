@@ -102,6 +102,12 @@ class CoordUnavailable(SingletonError, errors.Unavailable):
     _summary = "coord did not answer"
 
 
+def not_sent(task_name: str, key: str, cause: errors.CoordError) -> CoordUnavailable:
+    """Return the error of a call that was not sent to the broker, because a request to the cluster has failed."""
+    reason = errors.failure_reason(cause).rstrip(".")
+    return CoordUnavailable(key, None, f"{task_name} was not sent: {reason}.  It is safe to call the task again")
+
+
 def _format_message(summary: str, key: str, holder: str | None, reason: str) -> str:
     held = f", held by task {holder}" if holder else ""
     why = f": {reason}" if reason else ""

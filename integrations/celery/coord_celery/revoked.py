@@ -131,4 +131,4 @@ def _record_revoked(app: Celery, task_id: Any, *, terminate: bool, waits: bool) 
     try:
         act()
     except (errors.CoordError, ImproperlyConfigured) as error:
-        logger.warning("coord learns only from a worker that %d tasks are revoked: %s", len(task_ids), error)
+        logger.warning("coord may learn only from a worker that %d tasks are revoked: %s", len(task_ids), error)

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord_core.client.session.leader_link import LastConnectError
-from coord_core.errors import OutcomeUnknown, Unavailable
+from coord_core.errors import SESSION_LOST_TEXT, OutcomeUnknown, Unavailable, failure_reason
 from coord_core.protocol.locks import LockInfo
 from coord_core.protocol.messages import Members, Refused, Told, Welcome
 from coord_core.protocol.results import Failed
@@ -194,3 +194,15 @@ def test_calls_that_a_busy_leader_has_refused_name_the_reason() -> None:
     script.sleep(1_000)
     for call in calls:
         assert BUSY.message in script.outcomes[call].message
+
+
+def test_failure_reason_keeps_the_cause_and_omits_the_unknown_outcome() -> None:
+    script = Script()
+    script.opened()
+    call = script.set(timeout_ms=2_000)
+    script.take()
+    script.deliver(Members(MEMBERS, DEAD))
+    script.sleep(2_000)
+    assert failure_reason(script.outcomes[call]) == f"the cluster did not answer in time: {DEAD}"
+    assert failure_reason(OutcomeUnknown(f"{SESSION_LOST_TEXT} (it has expired)")) == "the session was lost (it has expired)"
+    assert failure_reason(Unavailable("no leader was reached")) == "no leader was reached"

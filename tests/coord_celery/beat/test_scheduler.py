@@ -491,3 +491,20 @@ def test_tools_that_replace_apply_entry_see_every_task(shop, start_beat, monkeyp
     with shop.app.connection() as connection:
         message = connection.default_channel.client.lindex(shop.environment["SHOP_QUEUE"], 0)
     assert json.loads(message)["headers"]["monitor"] == "tick"
+
+
+@pytest.mark.parametrize(
+    ("error", "logged"),
+    [
+        (errors.OutcomeUnknown(errors.UNANSWERED_TEXT), "not sent, trying again: the cluster did not answer in time"),
+        (TimeoutError("no confirm"), "may not have been sent, trying again: TimeoutError('no confirm')"),
+    ],
+    ids=["the cluster", "the broker"],
+)
+def test_log_says_whether_a_task_may_have_been_sent_when_an_answer_is_missing(start_beat, caplog, error, logged):
+    def fail():
+        raise error
+
+    beat = start_beat(tick={**TICK, "args": [BeatLazyFunc(fail)]})
+    beat.until(lambda: "trying again" in caplog.text, "the publish fails")
+    assert f"beat: tick {logged}" in caplog.messages

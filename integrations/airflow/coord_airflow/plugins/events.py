@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from airflow.listeners import hookimpl
 
 from coord_airflow.compat import AirflowPlugin, conf
-from coord_core.errors import CoordError, SessionClosed
+from coord_core.errors import CoordError, OutcomeUnknown, SessionClosed
 from coord_core.text import escape_log
 
 if TYPE_CHECKING:
@@ -120,7 +120,8 @@ class _Outbox:
             except CoordError as error:
                 if self._is_abandoned or isinstance(error, SessionClosed):
                     return  # the process is ending
-                logger.warning("the event %s of DAG %s was not published: %s", event["event"], event["dag_id"], error)
+                outcome = "may not have been published" if isinstance(error, OutcomeUnknown) else "was not published"
+                logger.warning("the event %s of DAG %s %s: %s", event["event"], event["dag_id"], outcome, error)
         hook.close()
 
 

@@ -13,6 +13,7 @@ from airflow.listeners import hookimpl
 
 from coord_airflow import internals
 from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowPlugin
+from coord_core.errors import failure_reason
 from coord_core.system.parent_death import die_with_parent
 from coord_core.text import escape_log
 
@@ -79,7 +80,8 @@ class SectionListener(_RunListener):
             if sensors:  # This check runs first, so that a standby deployment takes no lock.
                 standby.guard(ti, sensors)
         except Exception as error:
-            message = f"{ti.task_id} does not start, because coord cannot check its locks and its LeaderSensor: {error!r}"
+            reason = f"{type(error).__name__}: {failure_reason(error)}"
+            message = f"{ti.task_id} does not start, because coord cannot check its locks and its LeaderSensor: {reason}"
             logger.exception("%s", message)
             raise SystemExit(message) from error  # Airflow would only log an ordinary exception, and run the task anyway.
 

@@ -58,7 +58,7 @@ def _follow_hints(values: list[Any], has_succeeded: bool) -> None:
                 break
             except Exception as error:  # noqa: BLE001 -- the other hints still count
                 if not left or not isinstance(error, RetryableError | OutcomeUnknown | LostError):
-                    what = f"{hint['claim']} gets no outcome" if "claim" in hint else "a lock stays held until its lease ends"
+                    what = f"{hint['claim']} may get no outcome" if "claim" in hint else "a lock may stay held until its lease ends"
                     logger.warning("a DAG run has ended, but %s: %r", what, error)
                     break
                 time.sleep(_RETRY_DELAY_S)

@@ -291,7 +291,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             if outcome is PublishOutcome.DONE:
                 logger.exception("beat: %s not sent, trying again", run.name)
                 return PublishOutcome.REFUSED
-            logger.error("beat: %s not sent, trying again: %r", run.name, causes_of(error)[-1])
+            _log_retry(run.name, outcome, error)
             return outcome
         return self._classify_publish(run)
 
@@ -309,7 +309,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         elif outcome is PublishOutcome.DONE:
             logger.error("beat: %s", self._failure, exc_info=self._failure)
         else:
-            logger.error("beat: %s not sent, trying again: %r", run.name, causes_of(reason)[-1])
+            _log_retry(run.name, outcome, reason)
         return outcome
 
     def _entry_for_due_time(self, entry: ScheduleEntry, due: datetime) -> ScheduleEntry:
@@ -325,6 +325,16 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         # Unwrap the schedule, because monitoring tools read it.
         plain = entry.schedule.schedule if isinstance(entry.schedule, Bounded) else entry.schedule
         return ScheduleEntry(entry.name, entry.task, due, 0, plain, entry.args, entry.kwargs, options, app=self.app)
+
+
+def _log_retry(name: str, outcome: PublishOutcome, error: BaseException) -> None:
+    cause = causes_of(error)[-1]
+    if outcome is PublishOutcome.UNREACHABLE:  # the connection may have failed after the broker got the task
+        logger.error("beat: %s may not have been sent, trying again: %r", name, cause)
+    elif isinstance(cause, errors.OutcomeUnknown):
+        logger.error("beat: %s not sent, trying again: %s", name, errors.failure_reason(cause))
+    else:
+        logger.error("beat: %s not sent, trying again: %r", name, cause)
 
 
 def _close_on_sigterm(sender: Any, **_: Any) -> None:

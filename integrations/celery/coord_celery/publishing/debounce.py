@@ -17,7 +17,7 @@ from typing import Any
 from kombu.utils.uuid import uuid
 from msgspec.structs import replace
 
-from coord_celery.errors import CoordUnavailable
+from coord_celery.errors import not_sent
 from coord_celery.messages import ENTRY_HEADER, GIVEN_ID_HEADER, MESSAGE_ID_HEADER, WINDOW_HEADER, WindowHeader, delay_s, random_id
 from coord_celery.paths import project_path, windows_path
 from coord_celery.project import Project
@@ -75,7 +75,7 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
                 return result
             if task.singleton.on_unavailable[0] == "send":
                 return send(task_id=uuid(), headers=headers)
-            raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
+            raise not_sent(task.name, key, error) from error
         if not can_share_run:
             return send(task_id=uuid(), headers=headers, countdown=delay_s(task.app, task.singleton.debounce))
 

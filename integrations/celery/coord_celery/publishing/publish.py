@@ -35,7 +35,7 @@ from kombu.utils.uuid import uuid
 from coord_celery.adapter.sending import Send
 from coord_celery.definition.call_key import key_of_message, set_tenant_header, warn_of_guessed_key
 from coord_celery.definition.hashed_keys import hides_key, warn_of_hidden_arguments
-from coord_celery.errors import CoordUnavailable, DuplicateTask
+from coord_celery.errors import DuplicateTask, not_sent
 from coord_celery.events.calls import calls
 from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import (
@@ -368,9 +368,10 @@ def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> None:
     if task.singleton.on_unavailable[0] == "send" or call.wanted.is_retry:
         return
 
+    failure = not_sent(task.name, call.key, error)
     if may_be_reserved:
-        call.report_unsent(error)
-    raise CoordUnavailable(call.key, None, f"{task.name} was not sent: {error}") from error
+        call.report_unsent(failure)
+    raise failure from error
 
 
 def _withdraw_interrupted(call: PreparedCall, error: BaseException) -> None:

@@ -101,7 +101,7 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
             raise  # the task's own function has raised it
         return requeue(run.options, SingletonConflict(run.key, reason=f"the task cannot wait in the cluster: {error}"))
     except _OUTAGE_ERRORS as error:
-        return requeue(run.options, CoordUnavailable(run.key, reason=str(error)))
+        return requeue(run.options, CoordUnavailable(run.key, reason=errors.failure_reason(error)))
     finally:
         arrival_order.finish(run.request)
 

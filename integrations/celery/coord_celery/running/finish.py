@@ -118,6 +118,9 @@ def _park_at_lock(run: Run, outcome: Outcome) -> Outcome:
         for key in turn_keys(run.headers) - {outcome.path}:
             parking.unpark(run.task, key)
         parking.park_at_lock(run.task, outcome.path, timeout=outcome.timeout, joins=joined_id)
+    except errors.OutcomeUnknown as error:
+        reason = f"it is not confirmed that the task waits in the cluster: {errors.failure_reason(error)}"
+        return requeue(run.options, CoordUnavailable(run.key, outcome.other, reason))
     except errors.CoordError as error:
         error_class = SingletonConflict if isinstance(error, errors.RequestError) else CoordUnavailable
         return requeue(run.options, error_class(run.key, outcome.other, f"the task cannot wait in the cluster: {error}"))

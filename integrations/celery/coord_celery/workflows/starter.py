@@ -223,7 +223,7 @@ def _enter_run(run: Run, path: str, on_conflict: str, hold_s: float, taken: list
             holding.enter()
             pending.add(link.client(), holding.run, holding.number)
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
-        finish.pass_on(run, requeue(run.options, CoordUnavailable(path, None, str(error))))
+        finish.pass_on(run, requeue(run.options, CoordUnavailable(path, None, errors.failure_reason(error))))
     except errors.CoordError:
         unpark(run.task, path)
         raise

@@ -137,8 +137,9 @@ def _admit_step(task: Task, holding: Holding, request: dict[str, Any]) -> Tracer
         return _build_substitute_tracer(task, partial(_fail_step, error, request))
     except errors.CoordError as error:
         holding.comes_again = True
-        tracer = _build_substitute_tracer(task, partial(_requeue_step, CoordUnavailable(holding.run.path, None, str(error))))
-        return _with_details(tracer, Details(not_run=True, comes_again=True, reason=str(error)))
+        reason = errors.failure_reason(error)
+        tracer = _build_substitute_tracer(task, partial(_requeue_step, CoordUnavailable(holding.run.path, None, reason)))
+        return _with_details(tracer, Details(not_run=True, comes_again=True, reason=reason))
     if task.app.coord_link.is_hidden:  # only now, because a copy must not fail a step that runs elsewhere
         return _build_substitute_tracer(task, partial(_fail_step, hidden_pool_error(task.name), request))
     request[TOKEN] = holding.run.token
