@@ -108,6 +108,11 @@ def not_sent(task_name: str, key: str, cause: errors.CoordError) -> CoordUnavail
     return CoordUnavailable(key, None, f"{task_name} was not sent: {reason}.  It is safe to call the task again")
 
 
+def no_room(task_name: str, cause: errors.LimitExceeded) -> errors.LimitExceeded:
+    """Return the error of a call that was not sent to the broker, because the cluster cannot store its reservation."""
+    return errors.LimitExceeded(f"{task_name} was not sent, because the cluster is full: {cause.message}", **cause.details)
+
+
 def _format_message(summary: str, key: str, holder: str | None, reason: str) -> str:
     held = f", held by task {holder}" if holder else ""
     why = f": {reason}" if reason else ""

@@ -12,6 +12,7 @@ from celery import Celery
 
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.commands.table import table
+from coord_celery.monitoring import room
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.monitoring.problem import LEVELS, sentences, without_repeated_advice
 from coord_celery.monitoring.projects import Projects
@@ -98,27 +99,35 @@ def workers(ctx: click.Context, as_json: bool) -> None:
 def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     """Say why tasks do not run, and what to do.
 
-    It checks the broker, the queues, the workers, the periodic tasks, the last outcome of each kind of task, limits, keys and event
-    handlers.  What it cannot check, it says.
+    It checks the cluster's free space, the broker, the queues, the workers, the periodic tasks, the last outcome of each kind of
+    task, limits, keys and event handlers.  What it cannot check, it says.
 
     \b
     Example:
       celery -A shop coord why --fail-on warning || mail -s tasks ops
     """
     app, module = ctx.obj.app, ctx.find_root().params.get("app")
-    overview = _read_overview(app, {name_of_app(app.main): measure_once(app, app.coord_link.client())})
+    client = app.coord_link.client()
+    overview = _read_overview(app, {name_of_app(app.main): measure_once(app, client)})
+    problems = list(overview.problems)
+    unchecked = [overview.unchecked] if overview.unchecked else []
+    room_problems = room.check_room(client)
+    if room_problems is None:
+        unchecked.append(room.UNCHECKED)
+    else:
+        problems = room_problems + problems
+
     app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
-    problems = overview.problems if as_json else without_repeated_advice(overview.problems)
-    for problem in problems:
+    for problem in problems if as_json else without_repeated_advice(problems):
         to_do = problem.to_do.replace("-A APP", app_option)
         fields: dict[str, object] = {"level": problem.level, "kind": problem.kind, "statement": problem.statement, "advice": to_do}
         fields |= {"about": problem.about, "subject": problem.subject, "changes": problem.changes}
         text = sentences(problem.statement, to_do, *problem.changes)
         click.echo(json.dumps(fields) if as_json else escaped(f"{problem.level}: {text}."))
-    if not (overview.problems or as_json):
-        unchecked = f"; not checked: {overview.unchecked}" if overview.unchecked else ""
-        click.echo(f"no problem found in {overview.checked}{unchecked}")
-    ctx.exit(1 if any(LEVELS.index(problem.level) <= LEVELS.index(fail_on) for problem in overview.problems) else 0)
+    if not (problems or as_json):
+        exceptions = f"; not checked: {', and '.join(unchecked)}" if unchecked else ""
+        click.echo(f"no problem found in {overview.checked}{exceptions}")
+    ctx.exit(1 if any(LEVELS.index(problem.level) <= LEVELS.index(fail_on) for problem in problems) else 0)
 
 
 def _as_dict(record: msgspec.Struct) -> dict[str, object]:

@@ -20,6 +20,7 @@
     checks/         the checks of tasks: their calls, failures, keys, repeats, waits and workers, and the load behind a backlog
     changes.py      what has changed: configuration, workers and log messages
     problems.py     finds all such reasons
+    room.py         whether the cluster is full; only `celery coord why` checks that
     monitor.py      `Monitor.read` returns all of this as one `Overview`
 
 Rule: the cluster decides whether a task runs, waits or is queued.  Events show how tasks have ended, and in which worker the others

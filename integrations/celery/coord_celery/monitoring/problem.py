@@ -60,6 +60,7 @@ class Kind(StrEnum):
     no_calls, overtaken, shared_error and slow_task.
     """
 
+    CLUSTER_FULL = "cluster_full"
     BROKER = "broker"
     NO_WORKER = "no_worker"
     QUEUE_WITHOUT_WORKER = "queue_without_worker"

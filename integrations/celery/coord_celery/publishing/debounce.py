@@ -17,7 +17,7 @@ from typing import Any
 from kombu.utils.uuid import uuid
 from msgspec.structs import replace
 
-from coord_celery.errors import not_sent
+from coord_celery.errors import no_room, not_sent
 from coord_celery.messages import ENTRY_HEADER, GIVEN_ID_HEADER, MESSAGE_ID_HEADER, WINDOW_HEADER, WindowHeader, delay_s, random_id
 from coord_celery.paths import project_path, windows_path
 from coord_celery.project import Project
@@ -26,9 +26,11 @@ from coord_celery.publishing.singleton import Singleton
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.windows import WINDOWS_MAX, Window, Windows
 from coord_celery.revoked import is_revoked
+from coord_celery.throttled_log import ThrottledLog
 from coord_core import errors
 
 logger = logging.getLogger("coord.celery")
+_throttled_log = ThrottledLog()
 
 #: A call with one of these options has a time or an id of its own, which it cannot share with other calls.
 _NOT_DEBOUNCED_OPTIONS = ("countdown", "eta", "expires", "task_id")
@@ -76,6 +78,13 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
             if task.singleton.on_unavailable[0] == "send":
                 return send(task_id=uuid(), headers=headers)
             raise not_sent(task.name, key, error) from error
+        except errors.LimitExceeded as error:
+            if result is not None:
+                return result
+            if task.singleton.on_unavailable[0] != "send":
+                raise no_room(task.name, error) from error
+            _throttled_log.warning("%s is sent at once, and not debounced: %s", task.name, error)
+            return send(task_id=uuid(), headers=headers)
         if not can_share_run:
             return send(task_id=uuid(), headers=headers, countdown=delay_s(task.app, task.singleton.debounce))
 
@@ -97,7 +106,7 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
                 return result
         except errors.SessionExpired:
             continue
-        except _UNAVAILABLE_ERRORS as error:  # the message is sent and runs, but the previous one may run, too
+        except (*_UNAVAILABLE_ERRORS, errors.LimitExceeded) as error:  # the message runs, but the previous one may run, too
             logger.warning("%s[%s] is sent, but may not replace the call before it: %s", task.name, window.task_id, error)
             return result
     return result

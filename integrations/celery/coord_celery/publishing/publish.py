@@ -8,6 +8,7 @@
     member of a canvas       sent without a check, because other tasks already know its id; the worker decides
     with `link`              sent without a check if on_duplicate="return": a dropped duplicate would never call its callback
     worker's event loop      sent without a check, because the loop must not wait for the cluster
+    no room in the cluster   as in an outage: a retry, or a call with on_unavailable="send", is sent without a reservation
     expires before its ETA   sent without a check, because it can serve no other call
     debounced task           joins a window instead of reserving the key (`debounce.py`)
 
@@ -35,7 +36,7 @@ from kombu.utils.uuid import uuid
 from coord_celery.adapter.sending import Send
 from coord_celery.definition.call_key import key_of_message, set_tenant_header, warn_of_guessed_key
 from coord_celery.definition.hashed_keys import hides_key, warn_of_hidden_arguments
-from coord_celery.errors import DuplicateTask, not_sent
+from coord_celery.errors import DuplicateTask, no_room, not_sent
 from coord_celery.events.calls import calls
 from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import (
@@ -74,9 +75,11 @@ from coord_celery.reservations.reservation import (
 from coord_celery.revoked import record_path, will_not_serve
 from coord_celery.running import ending
 from coord_celery.running.results import is_readable
+from coord_celery.throttled_log import ThrottledLog
 from coord_core import Client, errors
 
 logger = logging.getLogger("coord.celery")
+_throttled_log = ThrottledLog()
 
 #: Names of the tasks for which a warning was logged because they call themselves.
 _warned_self_callers: set[str] = set()
@@ -332,8 +335,9 @@ def _reserve_key(call: PreparedCall, connection: ProcessConnection, *, is_repeat
             return _reserve_key(single_call, task._coord_link.connection(), is_repeated=True)
         _apply_on_unavailable(call, error)
         return None
-    except errors.CoordError:
-        raise
+    except errors.CoordError as error:
+        _apply_refusal(call, error)
+        return None
     except BaseException as error:
         _withdraw_interrupted(call, error)
         raise
@@ -372,6 +376,17 @@ def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> None:
     if may_be_reserved:
         call.report_unsent(failure)
     raise failure from error
+
+
+def _apply_refusal(call: PreparedCall, error: errors.CoordError) -> None:
+    """The cluster has refused the reservation.  Raise, unless the call is to be sent without one."""
+    task = call.task
+    if not call.wanted.is_retry:
+        if not isinstance(error, errors.LimitExceeded):
+            raise error
+        if task.singleton.on_unavailable[0] != "send":
+            raise no_room(task.name, error) from error
+    _throttled_log.warning("%s is sent without a check for duplicates: %s", task.name, error)
 
 
 def _withdraw_interrupted(call: PreparedCall, error: BaseException) -> None:

@@ -9,6 +9,7 @@ result of that window's run.
 import dataclasses
 import math
 import time
+from contextlib import suppress
 
 from celery import states
 from celery.backends.base import DisabledBackend
@@ -23,6 +24,7 @@ from coord_celery.running.decide import Action, Outcome, fail, skip
 from coord_celery.running.results import is_readable, result_of, stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
+from coord_core import errors
 
 
 def check(run: Run) -> Outcome | None:
@@ -40,7 +42,8 @@ def check(run: Run) -> Outcome | None:
     window = stored.find(run.task_id)
     if window is not None and _should_seal(run, header, window):
         sealed = replace(window, is_sealed=True)
-        windows.write(link, header.path, version, stored.changed(sealed))
+        with suppress(errors.LimitExceeded):  # the next replaced message tries again
+            windows.write(link, header.path, version, stored.changed(sealed))
     return _drop_message(run)
 
 
