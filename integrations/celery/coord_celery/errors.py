@@ -96,6 +96,9 @@ class CoordUnavailable(SingletonError, errors.Unavailable):
         except CoordUnavailable:
             ...  # nothing was sent: try again later
 
+    The next call of this process is sent.  But the cluster may have reserved the key, and this process frees it within seconds
+    after the outage.  Until then, a call of another process is a duplicate of the task that was not sent.
+
     At run it means that the task's body was not called; from `self.coord.check()`, that the lock may or may not be held.
     """
 

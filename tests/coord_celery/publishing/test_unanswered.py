@@ -1,5 +1,8 @@
 """The cluster applies a request, and its answer is lost.  Errors say what became of the task, and the call can be repeated."""
 
+import itertools
+import uuid
+
 import pytest
 from coord_celery import CoordUnavailable
 from coord_celery.cleanup import cleanup
@@ -42,6 +45,9 @@ def lose_answer(monkeypatch):
 CALLS = {
     "delay": lambda task, text: task.delay(7, text),
     "delay_many": lambda task, text: task.delay_many([(7, text)])[0],
+    "own id": lambda task, text: task.apply_async((7, text), task_id=str(uuid.uuid4())),
+    "same id": lambda task, text: task.apply_async((7, text), task_id="same"),
+    "own id in a batch": lambda task, text: task.delay_many([task.s(7, text).set(task_id=str(uuid.uuid4()))])[0],
 }
 OPTIONS = [
     {},
@@ -49,12 +55,13 @@ OPTIONS = [
     {"on_duplicate": "ignore"},
     {"on_duplicate": "replace"},
     {"ignore_result": True},
-    {"debounce": 3600},
 ]
+DEBOUNCE = {"debounce": 3600}
 
 
-@pytest.mark.parametrize("options", OPTIONS, ids=str)
-@pytest.mark.parametrize("how", CALLS)
+@pytest.mark.parametrize(
+    ("how", "options"), [*itertools.product(CALLS, OPTIONS), ("delay", DEBOUNCE), ("delay_many", DEBOUNCE)], ids=str
+)
 def test_error_says_that_the_task_was_not_sent_and_the_next_call_is_sent(declare, lose_answer, options, how):
     sync = declare(**options)
     lose_answer()
@@ -68,6 +75,15 @@ def test_error_says_that_the_task_was_not_sent_and_the_next_call_is_sent(declare
     result = CALLS[how](sync, "second")
     message = take(sync)
     assert (message.headers["id"], message.payload[0]) == (result.id, [7, "second"])
+
+
+def test_task_that_is_sent_with_the_id_of_an_unsent_call_has_duplicates(declare, lose_answer):
+    sync = declare()
+    lose_answer()
+    with pytest.raises(CoordUnavailable):
+        sync.apply_async((7,), task_id="same")
+    sync.apply_async((7,), task_id="same")
+    assert sync.delay(7).id == "same"
 
 
 def test_reason_of_a_task_that_did_not_start_does_not_say_that_it_may_have_been_applied(declare, ran, monkeypatch):

@@ -59,7 +59,7 @@ from coord_celery.publishing.hidden import register_hidden_arguments
 from coord_celery.publishing.monitored import send_to_be_skipped
 from coord_celery.publishing.sent_again import cannot_send_again, options_to_store, send_again
 from coord_celery.publishing.singleton import Singleton
-from coord_celery.publishing.unsent import is_unsent, report_unsent
+from coord_celery.publishing.unsent import is_unsent, is_unsent_call, remember_unsent_call, report_unsent
 from coord_celery.reservations import read_first, replies
 from coord_celery.reservations.reservation import (
     KeyReserved,
@@ -141,7 +141,9 @@ class PreparedCall:
     def report_unsent(self, error: BaseException) -> None:
         """Notify the duplicates of this call that it was not sent (`unsent.py`)."""
         # Store no failure for a task id that the caller chose, because the caller may send that id again.
-        if not self.options.get("task_id"):
+        if self.options.get("task_id"):
+            remember_unsent_call(self.wanted)
+        else:
             report_unsent(self.task, self.wanted.task_id, error)
 
 
@@ -482,6 +484,8 @@ def _is_own_reservation(task: Singleton, taken: KeyTaken) -> bool:
 def _will_not_serve(call: PreparedCall, taken: KeyTaken, reads: read_first.Reads) -> bool:
     """Whether the call cannot rely on the task that has its key, for example because that task is revoked or was never sent."""
     if is_unsent(taken.task_id) or _is_own_reservation(call.task, taken):
+        return True
+    if taken.queued is not None and is_unsent_call(taken.queued):
         return True
     record = reads.value(record_path(taken.task_id))
     if will_not_serve(record, taken.task_id, has_started=taken.queued is None):

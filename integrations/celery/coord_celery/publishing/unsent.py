@@ -14,10 +14,14 @@ from celery.backends.rpc import RPCBackend
 
 from coord_celery.cleanup import CleanupThread
 from coord_celery.reservations import replies
+from coord_celery.reservations.reservation import QueuedTask
 from coord_core import errors
 
 #: The ids of the most recent tasks that were not sent.
 _unsent_ids: deque[str] = deque(maxlen=1_000)
+#: The same for calls whose caller has chosen the task id.  A later call may be sent with that id, and a beat also repeats the
+#: message id.  So these calls are identified by their message id and the time of their publish.
+_unsent_calls: deque[tuple[str, float]] = deque(maxlen=1_000)
 
 #: Reports have their own cleanup thread, because the result backend may be down together with the broker.
 _report_thread = CleanupThread()
@@ -25,6 +29,15 @@ _report_thread = CleanupThread()
 
 def is_unsent(task_id: str) -> bool:
     return task_id in _unsent_ids
+
+
+def is_unsent_call(queued: QueuedTask) -> bool:
+    return (queued.number, queued.since) in _unsent_calls
+
+
+def remember_unsent_call(wanted: QueuedTask) -> None:
+    """Record that a call with a task id of its caller was not sent."""
+    _unsent_calls.append((wanted.number, wanted.since))
 
 
 def report_unsent(task: Any, task_id: str, error: BaseException) -> None:
