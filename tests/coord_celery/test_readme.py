@@ -16,6 +16,7 @@ from coord_celery.settings import MARGIN_S
 from tests.coord_celery.manual import PAGES
 from tests.coord_celery.processes import with_our_path
 from tests.docs.pages import blocks_of
+from tests.support.tiers import slow
 
 HERE = Path(__file__).parent
 
@@ -115,3 +116,55 @@ def test_first_example_of_each_docs_page_runs_as_a_script(page, tmp_path):
     first = next(block for block in blocks_of((PAGES / page).read_text()) if block.title == "shop.py")
     (tmp_path / first.title).write_text(first.text)
     subprocess.run([sys.executable, first.title], cwd=tmp_path, env=with_our_path(), check=True)
+
+
+LONG_TIMEOUTS = """
+import coord_core.testing.pytest_plugin
+
+coord_core.testing.pytest_plugin.TTL = "3600s&timeout=60s"
+
+@pytest.fixture(scope="session")
+def celery_worker_parameters():
+    return {"shutdown_timeout": 90}
+"""
+TASK = """
+from coord_celery import singleton_task
+
+@singleton_task(name="sync_user")
+def sync_user(user):
+    return user
+"""
+TESTS_WITH_OWN_APPS = """
+def test_leaves_a_key_reserved(celery_app, depends_on_current_app):
+    assert sync_user.delay(7).id == sync_user.delay(7).id
+    assert celery_app.control.purge() == 1
+
+def test_runs_the_same_call(celery_worker):
+    assert sync_user.coord_status(7) is None
+    assert sync_user.delay(7).get(90) == 7
+"""
+TESTS_WITH_ONE_APP = """
+def test_revokes_its_call(celery_session_app):
+    sync_user.delay(7).revoke()
+    assert celery_session_app.control.purge() == 1
+
+def test_waits_for_the_same_call(celery_session_worker):
+    assert sync_user.delay(7).get(90) == 7
+
+def test_makes_the_same_call_again(celery_session_worker):
+    assert sync_user.delay(7).get(90) == 7
+"""
+
+
+@pytest.mark.parametrize("scope", [pytest.param("function", marks=pytest.mark.more), slow("session")])
+def test_recipe_for_celerys_fixtures_keeps_tests_apart(scope, tmp_path):
+    recipe = next(block.text for block in blocks_of(README) if block.title == "conftest.py")
+    tests = TESTS_WITH_OWN_APPS
+    if scope == "session":
+        recipe = re.sub(r"\bcoord\b", "session_coord", recipe).replace("@pytest.fixture", '@pytest.fixture(scope="session")')
+        tests = TESTS_WITH_ONE_APP
+    (tmp_path / "conftest.py").write_text(recipe + LONG_TIMEOUTS)
+    (tmp_path / "test_tasks.py").write_text(TASK + tests)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+    done = subprocess.run(command, cwd=tmp_path, env=with_our_path(), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
