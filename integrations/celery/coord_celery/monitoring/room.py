@@ -1,7 +1,7 @@
 """Finds out whether the cluster has room for new values, such as the reservation of a key.
 
-Nodes report a full disk.  But no query tells how many values still fit, so this writes a value that expires at once.  The console does
-not use it, because it only reads.
+Nodes report a full disk.  But no query tells how many values still fit, so this writes a value that expires at once.
+The console does not use it, because it only reads.
 """
 
 from coord_celery.monitoring.problem import Kind, Problem
