@@ -88,15 +88,29 @@ def test_task_of_a_killed_worker_runs_again_as_soon_as_its_lock_is_free(make_sho
     assert_no_overlap(shop.runs(), killed=[(run.pid, run.seen)])
 
 
+QUORUM_SETTINGS = {
+    "task_default_queue_type": "quorum",
+    "task_default_exchange_type": "topic",
+    "broker_transport_options": {"confirm_publish": True},
+}
+
+
+@pytest.mark.slow
+def test_call_that_is_revoked_in_a_delay_queue_stays_revoked(make_shop):
+    """No worker has its message meanwhile, and none gets the command."""
+    shop = make_shop(SHOP_SETTINGS=json.dumps(QUORUM_SETTINGS))
+    shop.start_worker("-c", "1")
+    task_id = shop.environment["SHOP_QUEUE"]
+    shop.app.control.revoke(task_id, destination=["nobody"])
+    result = shop.task("guarded").apply_async(("k",), countdown=2, task_id=task_id)
+    until(result.ready, "the call ends")
+    assert (result.state, shop.runs()) == ("REVOKED", [])
+
+
 @pytest.mark.more
 def test_delayed_task_returns_to_its_quorum_queue(make_shop):
     """RabbitMQ keeps the task in its delay queues, from which it arrives with another exchange and routing key."""
-    settings = {
-        "task_default_queue_type": "quorum",
-        "task_default_exchange_type": "topic",
-        "broker_transport_options": {"confirm_publish": True},
-    }
-    shop = make_shop(SHOP_SETTINGS=json.dumps(settings))
+    shop = make_shop(SHOP_SETTINGS=json.dumps(QUORUM_SETTINGS))
     shop.start_worker("-c", "2")
     gate = shop.gate()
     first = shop.task("in_turn").delay("k", gate)
