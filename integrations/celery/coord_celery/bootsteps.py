@@ -88,10 +88,10 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._shared_state = _new_shared_state(settings.lease_margin_s)
             self._ack_pipe = AckPipe(self._shared_state.path.parent, self._shared_state.has_lost_lease)
             self._stopped_tasks = StoppedTasks(self._shared_state, settings, worker.app.conf)
-        self.info = WorkerInfo.of(worker)
+        self.worker_info = WorkerInfo.of(worker)
         self.activity, batch = Activity(partial(slots_of, worker)), Batch()
         self._observer = worker.app.coord_observer = Observer(
-            batch, self.activity, self.info.id, has_texts=bool(settings.events_topic)
+            batch, self.activity, self.worker_info.id, has_texts=bool(settings.events_topic)
         )
         self._prepare_tasks(worker, settings)
         wrap_received_commands(on_revoke_received)
@@ -99,8 +99,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         directory = None if self._shared_state is None else self._shared_state.path.parent
         ArrivalOrder.of_worker = None if worker.optimization == "fast" else ArrivalOrder(directory)
         session = self._session = self._new_session(worker, settings)
-        self.membership = Membership(worker.app.main, self.info)
-        self._reporter = Reporter(session, self.membership, self.activity, batch, ConfigurationReport(worker, self.info))
+        self.membership = Membership(worker.app.main, self.worker_info)
+        self._reporter = Reporter(session, self.membership, self.activity, batch, ConfigurationReport(worker, self.worker_info))
         session.on_open = self.membership.join_later
         if self._shared_state is not None:
             assert self._stopped_tasks is not None

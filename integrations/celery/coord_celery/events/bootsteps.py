@@ -37,7 +37,7 @@ class EventsStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, worker: Any) -> None:
         assert self._settings is not None
         app = worker.app
-        self._recorder = Recorder(app.coord_link.settings.url, self._settings, worker.hostname, worker.coord.info.id)
+        self._recorder = Recorder(app.coord_link.settings.url, self._settings, worker.hostname, worker.coord.worker_info.id)
         app.coord_recorder = self._recorder
         if self._settings.logs:
             self._logs.start()
@@ -58,6 +58,7 @@ class EventsStep(bootsteps.StartStopStep):  # type: ignore[misc]
 class DispatcherStep(bootsteps.Step):  # type: ignore[misc]
     """Makes the consumer create an event dispatcher even without `-E`, heartbeats and gossip."""
 
+    label = "Coord event dispatcher"
     requires = (EVENTS_STEP,)
 
     def __init__(self, consumer: Any, **options: Any) -> None:
