@@ -50,9 +50,11 @@ def is_forked(worker: Any) -> bool:
 
 def slots_of(worker: Any) -> int:
     """Return how many tasks the worker can run at a time now.  Any thread may call it."""
-    if most := getattr(worker, "max_concurrency", None):  # with `--autoscale`
-        return int(most)
-    if pool_of(worker) is Pool.PROCESSES:
-        with suppress(AttributeError):  # the pool has not started, or has ended
+    if autoscaler := getattr(worker, "autoscaler", None):
+        return int(autoscaler.max_concurrency)
+    with suppress(AttributeError):  # the pool has not started, or has ended
+        if pool_of(worker) is Pool.PROCESSES:
             return int(worker.pool.num_processes)
+        if pool_of(worker) is Pool.GREENLETS:
+            return int(worker.pool.limit)
     return 1 if worker.pool_cls.__module__.endswith(".solo") else int(worker.concurrency or 0)
