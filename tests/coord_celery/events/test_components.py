@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from celery import Celery
+from celery.events import Event
 from celery.events.state import State
 from celery.exceptions import Ignore, ImproperlyConfigured
 from coord_celery import init_app, on_event
@@ -333,3 +334,35 @@ def test_threads_that_create_the_handler_loop_at_the_same_time_share_one(monkeyp
     monkeypatch.setattr(calling, "_HandlerLoop", lose_the_race)
     assert calling._handler_loop() is first
     assert second._loop.is_closed()
+
+
+def worker_after(app, *events):
+    """Record events of one worker as Celery sends them.  Return that worker as a monitor knows it."""
+    state = State()
+    with coord_core.connect(app.conf.coord_url) as client:
+        for kind in events:
+            fields = {"uuid": "1"} if kind.startswith("task-") else {"freq": 2.0}
+            client.topic("/events").publish_all([encode(identify(Event(kind, hostname="w1", clock=1, **fields)))])
+    TopicReceiver(handlers={"*": state.event}, app=app).capture(limit=len(events), timeout=60)
+    return state.workers["w1"]
+
+
+@pytest.mark.parametrize(
+    ("events", "online_s"),
+    [
+        (["worker-online"], 120),
+        (["worker-online", "task-started"], 120),
+        (["task-started"], 120),
+        (["worker-online", "worker-offline", "worker-online"], 120),
+        (["worker-online", "worker-offline", "task-succeeded"], 4),  # a task can end during the shutdown
+    ],
+    ids=str,
+)
+def test_monitor_shows_a_worker_as_online_for_a_time_after_its_last_event(app, events, online_s):
+    """The event `worker-online` promises a heartbeat every 2 s, but the topic has none."""
+    worker = worker_after(app, *events)
+    assert worker.heartbeat_expires - worker.heartbeats[-1] == pytest.approx(online_s)
+
+
+def test_monitor_shows_a_worker_that_has_stopped_as_offline_at_once(app):
+    assert not worker_after(app, "worker-online", "worker-offline").alive

@@ -23,6 +23,8 @@ logger = logging.getLogger("coord.celery")
 
 _POLL_S = 0.2
 _BATCH = 1_000
+#: Celery's monitors show a worker as offline after twice this time without an event.
+_HEARTBEAT_INTERVAL_S = 60.0
 
 
 class TopicReceiver(EventReceiver):  # type: ignore[misc]
@@ -74,6 +76,8 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
                 except ValueError as error:
                     logger.warning("event receiver: skipped a message: %s", error)
                     continue
+                if event["type"] == "worker-online":  # it promises a heartbeat every 2 s, but the topic has none
+                    event["freq"] = _HEARTBEAT_INTERVAL_S
                 # Use the time of recording as the time of receipt, so that yesterday's workers do not look alive.
                 run_to_end(self.process(*self.event_from_message(event, now=message.published_at.timestamp)))
                 seen += 1
