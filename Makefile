@@ -17,8 +17,9 @@ DEPLOY_TOOLS := build/deploy-tools
 DEPLOY_PINS  := constraints/deploy.txt
 BUILDER      := build/builder
 
-# Packages that only slow tests use: the client of Amazon SQS with moto, which imitates it; web servers and task queues.
-SLOW_PACKAGES := build/sqs/.installed build/frameworks/.installed
+# Packages that only slow tests use: the client of Amazon SQS with moto, which imitates it; web servers and task queues; Flower
+# and other monitors of Celery; celery-exporter.
+SLOW_PACKAGES := build/sqs/.installed build/frameworks/.installed build/monitors/.installed build/exporter/.installed
 
 # Of the tests of users' programs, these tell most about nodes on a database: failovers, processes that are killed, and topics.
 ON_DATABASE := tests/client/test_cluster.py tests/client/resources/test_topics.py tests/cli/commands/test_lock.py tests/coord_celery/worker/test_worker.py

@@ -22,7 +22,9 @@ PINS = {
     ],
     "airflow-2.txt": ["pyproject.toml", "constraints/airflow-2.in", "--constraint", "constraints/airflow.in"],
     "deploy.txt": ["constraints/deploy.in"],
+    "exporter.txt": ["constraints/exporter.in"],
     "frameworks.txt": ["constraints/frameworks.in", "--constraint", "constraints/dev.txt"],
+    "monitors.txt": ["constraints/monitors.in", "--constraint", "constraints/dev.txt"],
     "sqs.txt": ["constraints/sqs.in", "--constraint", "constraints/dev.txt"],
 }
 

@@ -31,6 +31,12 @@ ELSEWHERE = {
     "stop_grace_period",
     "error_collector",
     "ignore_classes",
+    # names of celery-exporter and celery-progress
+    "celery_queue_length",
+    "celery_task_received_total",
+    "celery_task_started_total",
+    "celery_worker_tasks_active",
+    "CeleryProgressBar",
     # names of MariaDB and MySQL
     "rpl_semi_sync_master_timeout",
     # names of Celery, its brokers, and packages that are compared
