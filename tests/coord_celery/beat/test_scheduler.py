@@ -1,6 +1,5 @@
 """The scheduler, ticked by hand, against a real cluster and a real broker."""
 
-import json
 import re
 import threading
 from contextlib import closing
@@ -471,26 +470,19 @@ def test_beats_that_cannot_reach_the_broker_do_not_change_the_leader_all_the_tim
 
 
 @pytest.mark.more
-def test_tools_that_replace_apply_entry_see_every_task(shop, start_beat, monkeypatch):
-    """As the cron monitors of sentry-sdk 3.1 do: they take exactly two arguments, and add headers to the entry."""
+def test_task_is_published_later_if_a_tool_that_replaces_apply_entry_fails(shop, start_beat, monkeypatch):
     original, calls = celery.beat.Scheduler.apply_entry, []
 
-    def apply_entry(*args, **options):
-        scheduler, entry = args
-        headers = entry.options.pop("headers", {})
-        entry.options["headers"] = {**headers, "monitor": entry.name}
-        calls.append(scheduler)
+    def apply_entry(scheduler, entry, **options):
+        calls.append(entry)
         if len(calls) == 1:
             raise ValueError("the monitor does not answer")
-        return original(*args, **options)
+        return original(scheduler, entry, **options)
 
     monkeypatch.setattr(celery.beat.Scheduler, "apply_entry", apply_entry)
     beat = start_beat(tick=TICK)
     beat.wait_published(2)
     assert len(calls) > len(published(shop)), "the task of the failed call is published, too"
-    with shop.app.connection() as connection:
-        message = connection.default_channel.client.lindex(shop.environment["SHOP_QUEUE"], 0)
-    assert json.loads(message)["headers"]["monitor"] == "tick"
 
 
 @pytest.mark.parametrize(

@@ -180,7 +180,7 @@ def _wrap_call(task):
 @pytest.mark.parametrize("base", [SingletonTask, CallsRun])
 @pytest.mark.parametrize("wrap", [_wrap_run, _wrap_call])
 def test_task_wrapped_by_a_monitoring_tool_still_takes_its_lock(app, base, wrap):
-    """Sentry and New Relic wrap `run` of the task or `__call__` of its class when the worker starts."""
+    """Tools such as New Relic wrap `run` of the task or `__call__` of its class when the worker starts."""
     task = app.task(base=base, bind=True, shared=False)(holder)
     wrap(app.tasks[task.name])
     assert run(task)

@@ -82,7 +82,6 @@ WAYS = {
     "subclass-prefork": custom("prefork", "PreforkSubclass"),
     "subclass-threads": custom("threads", "ThreadsSubclass"),
     "subclass-solo": custom("solo", "SoloSubclass"),
-    **{f"wrapped-tracer-{pool}": worker(pool, WAY_PATCH="wrapped-tracer") for pool in BOTH},
     "wrapped-strategy": worker("prefork", WAY_PATCH="wrapped-strategy"),
     **{f"beat-{pool}": worker(pool, BEAT, "beat") for pool in BOTH},
     **{f"beat-of-coord-{pool}": worker(pool, "--beat --scheduler coord", "beat") for pool in BOTH},

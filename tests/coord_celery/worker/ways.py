@@ -16,13 +16,12 @@ import sys
 import time
 import traceback
 from concurrent.futures import ProcessPoolExecutor
-from functools import partial, wraps
+from functools import partial
 from pathlib import Path
 
 import billiard
 from celery import bootsteps, signals
 from celery._state import pop_current_task, push_current_task
-from celery.app import trace
 from celery.worker import components
 from celery.worker.strategy import default as default_strategy
 from coord_celery import singleton_task
@@ -127,17 +126,6 @@ CALLERS = {
 }
 
 
-def _wrap_tracer():
-    """Wrap Celery's tracer, as Sentry does."""
-    build_tracer = trace.build_tracer
-
-    def build_wrapped_tracer(*args, **kwargs):
-        tracer = build_tracer(*args, **kwargs)
-        return wraps(tracer)(lambda *args, **kwargs: tracer(*args, **kwargs))
-
-    trace.build_tracer = build_wrapped_tracer
-
-
 def _call_without_tracer(name, task_id, args, has_request):
     task = app.tasks[name]
     push_current_task(task)
@@ -169,7 +157,6 @@ def _wrap_strategy():
 
 
 PATCHES = {
-    "wrapped-tracer": _wrap_tracer,
     "wrapped-strategy": _wrap_strategy,
     "strategy": partial(_use_own_strategy, has_request=True),
     "batches": partial(_use_own_strategy, has_request=False),
