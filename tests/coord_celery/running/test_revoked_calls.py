@@ -15,7 +15,7 @@ import pytest
 from coord_celery import Limit, limited_task, revoked, singleton_task
 from coord_celery.adapter.request import Revoked
 
-from coord_core import errors
+from coord_core import DistributedValue, errors
 from coord_core.client.jobs import Jobs
 from tests.coord_celery.queued import dispatch, lock_of, request_of, run, take, tracer_of
 
@@ -101,6 +101,18 @@ def test_revoked_call_with_an_eta_is_not_skipped_as_a_success(declare):
     sync.apply_async((7, "cancelled"), countdown=1).revoke()
     with lock_of(sync, 7):
         assert is_reported_as_revoked(sync, take(sync))
+
+
+@pytest.mark.parametrize(("at_run", "state"), [("retry", "WAITING"), ("fail", "FAILURE")])
+@pytest.mark.parametrize("options", [{"countdown": 1}, {"countdown": 1, "retries": 1}], ids=str)
+def test_call_that_cannot_be_checked_in_an_outage_names_its_key_and_calls_no_hook(declare, ran, at_run, state, options):
+    hooks = {name: lambda *_, name=name: ran.append(name) for name in ("before_start", "on_failure", "after_return")}
+    sync = declare(on_unavailable=("raise", at_run), **hooks)
+    result = sync.apply_async((7, "body"), **options)
+    with mock.patch.object(DistributedValue, "get", side_effect=errors.Unavailable("no leader")):
+        run(sync, take(sync))
+    key = result.info["key"] if state == "WAITING" else result.result.key
+    assert (result.state, key, ran) == (state, "account=7", [])
 
 
 @pytest.mark.quick(3, more=17)

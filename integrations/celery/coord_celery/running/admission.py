@@ -10,6 +10,7 @@ singleton task, the skipped call relies on the one that waits, which may still b
 import logging
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import cast
 
@@ -128,8 +129,15 @@ def _check_revoked(run: Run) -> Outcome | None:
     """Return the outcome of a revoked task that has waited.  The workers that got the command may have forgotten it, or be gone."""
     if run.is_call or not _has_waited_anywhere(run):
         return None
-    if not is_revoked(run.task._coord_link.client(), run.task_id):
-        return None
+    try:
+        if not is_revoked(run.task._coord_link.client(), run.task_id):
+            return None
+    except errors.CoordError:
+        # End like a call whose request for the lock has failed: without hooks, and with its key in its state.
+        run.connection = run.task._coord_link.connection()
+        with suppress(Exception):  # of the task's own functions
+            run.identify()
+        raise
     return run.check_copies() or Outcome(Action.DROP, error=Revoked(), reason="it is revoked")
 
 
