@@ -15,6 +15,7 @@ from coord_celery.monitoring.problem import explain_error
 from coord_celery.pool.shared_state import LeaseFence, SharedState, StopCause, process_started
 from coord_celery.pool.watchdog import enforce
 from coord_celery.settings import Settings
+from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.stopped_tasks import REASONS, StoppedTasks
 
 from tests.coord_celery.command_line import invoke
@@ -95,6 +96,19 @@ def test_signal_for_lock_lost_is_no_kill(pool):
     pool.slot.set_fence(LeaseFence.RAISE)
     enforce(pool.state, 8 * S)
     assert pool.explain() is None
+
+
+def test_task_that_gets_lock_lost_is_logged_although_it_removes_its_fence_at_once(pool, monkeypatch, caplog):
+    def handle(slot, signum):
+        slot.set_fence(LeaseFence.NONE)
+        return True
+
+    monkeypatch.setattr("coord_celery.pool.watchdog.send", handle)
+    monkeypatch.setattr("coord_celery.worker.stopped_tasks.task_of_process", lambda _: ("shop.rebuild", "id-1"))
+    pool.slot.set_fence(LeaseFence.RAISE)
+    pool.state.publish_lease(5, 1)
+    ChildMonitor(pool.state, None, pool.stopped)._enforce()
+    assert caplog.messages == [f"Task shop.rebuild[id-1] gets LockLost, {NOT_RENEWED}"]
 
 
 def test_later_process_with_the_same_pid_or_slot_is_not_taken_for_the_killed_one(pool):

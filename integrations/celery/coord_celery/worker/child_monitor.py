@@ -77,9 +77,11 @@ class ChildMonitor:
 
     def _tick(self) -> None:
         session, end_ns = self._session.lease()
-        if not session:
-            self._enforce()  # only the last lease shows whether the session was lost because that has run out
-        self._shared_state.publish_lease(session, end_ns)
+        try:
+            if not session:
+                self._enforce()  # the old lease first, so that an expired lease is not reported as an ended session
+        finally:
+            self._shared_state.publish_lease(session, end_ns)
         self._enforce()
         self._watch_new_children()
         for slot in self._exits.wait(TICK_MS):
@@ -88,7 +90,8 @@ class ChildMonitor:
 
     def _enforce(self) -> None:
         for slot in watchdog.enforce(self._shared_state, boottime_ns()):
-            if slot.fence is LeaseFence.RAISE:
+            # A child that gets `LockLost` may have removed its fence by now.
+            if slot.fence is not LeaseFence.ABORT and not slot.kill_cause:
                 self._log_lock_lost(slot)
 
     def _watch_new_children(self) -> None:
