@@ -171,6 +171,13 @@ def test_calls_still_wait_for_their_limit_and_run(app, ran, fill):
     assert (ran, app.coord_link.client().list_locks("/celery/limited/", kinds=("semaphore",)).rows) == (["exported"], ())
 
 
+def test_revoke_warns_that_it_is_not_recorded(declare, fill, caplog):
+    result = declare().apply_async((7,), countdown=600)
+    fill()
+    result.revoke()
+    assert "can run after a deploy, because the cluster is full" in caplog.text
+
+
 @pytest.mark.quick(2, more=10)
 @pytest.mark.parametrize("seed", range(40))
 def test_call_either_raises_or_its_work_is_done_whenever_the_cluster_fills_up(app, ran, fill, seed):
@@ -203,6 +210,19 @@ def test_call_either_raises_or_its_work_is_done_whenever_the_cluster_fills_up(ap
 # --- celery coord why ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def _long_status_timeout(monkeypatch):
+    monkeypatch.setattr("coord_core.client.blocking.client.Client.status.__defaults__", (60,))
+
+
+def test_why_reports_the_other_problems_if_its_write_is_not_answered(app):
+    expected = invoke(app, "why")
+    with mock.patch.object(DistributedValue, "set", side_effect=errors.OutcomeUnknown(errors.UNANSWERED_TEXT)):
+        assert invoke(app, "why") == expected
+        with mock.patch("coord_celery.monitoring.monitor.problems_of", return_value=[]):
+            assert "whether the cluster is full (the cluster did not answer in time)" in invoke(app, "why")[1]
+
+
 def test_why_reports_a_full_cluster_until_there_is_room(app, fill):
     paths = fill()
     code, output = invoke(app, "why", "--json")
@@ -223,11 +243,11 @@ def test_why_reports_a_cluster_that_has_no_room_for_paths(app, monkeypatch):
 
 
 @pytest.mark.more
+@pytest.mark.usefixtures("_long_status_timeout")
 def test_why_with_a_token_that_may_only_read_writes_nothing_and_says_so(tmp_path, monkeypatch):
     cluster = Cluster(tmp_path)
     app = init_app(Celery("app", broker="memory://", set_as_current=False))
     app.conf.coord_url = f"{cluster.url('read', '/shop')}&timeout=60s"
-    monkeypatch.setattr("coord_core.client.blocking.client.Client.status.__defaults__", (60,))
     monkeypatch.setattr("coord_celery.monitoring.monitor.problems_of", lambda *_: [])  # such as the missing worker
     monkeypatch.setattr(DistributedValue, "set", mock.Mock(side_effect=AssertionError("it has written")))
     try:
@@ -240,6 +260,7 @@ def test_why_with_a_token_that_may_only_read_writes_nothing_and_says_so(tmp_path
 
 
 @pytest.mark.more
+@pytest.mark.usefixtures("_long_status_timeout")
 async def test_why_reports_a_cluster_whose_disk_is_low(nodes, tmp_path):
     disk = SmallDisk(tmp_path / "n1", 200 * MIB, is_real=False)
     (node,) = await nodes.cluster("n1", storage=StorageConfig(quota_bytes=disk.size), open_storage=None)
@@ -256,4 +277,4 @@ async def test_why_reports_a_cluster_whose_disk_is_low(nodes, tmp_path):
             app.coord_link.close()
 
     code, output = await asyncio.to_thread(why)
-    assert (code, output.startswith("error: The cluster is full"), "disk" in output) == (1, True, True), output
+    assert (code, output.startswith("error: The cluster refuses"), "disk" in output) == (1, True, True), output

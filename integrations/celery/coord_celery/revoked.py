@@ -130,5 +130,7 @@ def _record_revoked(app: Celery, task_id: Any, *, terminate: bool, waits: bool) 
         return
     try:
         act()
+    except errors.LimitExceeded as error:
+        logger.warning("%d revoked tasks can run after a deploy, because the cluster is full: %s", len(task_ids), error)
     except (errors.CoordError, ImproperlyConfigured) as error:
         logger.warning("coord may learn only from a worker that %d tasks are revoked: %s", len(task_ids), error)

@@ -429,6 +429,21 @@ def test_beat_is_a_candidate_once_after_an_unexpected_error(shop, start_beat, mo
     assert not shop.client.election("/celery/beat/shop").candidates()
 
 
+def test_due_time_that_a_full_cluster_refuses_is_published_when_there_is_room(shop, start_beat, monkeypatch):
+    """With a million values, the beat can still overwrite its progress, but cannot reserve a key."""
+    refused_ids = []
+
+    def refuse(client, path, wanted, **options):
+        refused_ids.append(wanted.task_id)
+        raise errors.LimitExceeded("values: at most 1000000")
+
+    with monkeypatch.context() as full:
+        full.setattr("coord_celery.publishing.publish.reserve", refuse)
+        beat = start_beat(tick=TICK, nightly={"task": GUARDED, "schedule": 0.2, "args": ["k"]})
+        beat.until(lambda: refused_ids and published(shop), "only the plain task is published")
+    assert next(iter(beat.wait_published(1, "nightly").values())) == refused_ids[:1]
+
+
 def test_task_rejected_by_the_broker_does_not_block_others_or_change_the_leader(shop, start_beat):
     """For example, a full RabbitMQ queue rejects messages.  The task is published when the queue has free space."""
     full = [True]

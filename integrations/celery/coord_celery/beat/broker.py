@@ -99,7 +99,7 @@ class BrokerConnection:
         """Return the exception classes that mean a lost connection, and those that mean that only this task is refused."""
         connection = self._producer.connection if self._producer else None
         lost, refused = (connection.connection_errors, connection.channel_errors) if connection else ((), ())
-        cluster = (errors.RetryableError, errors.OutcomeUnknown, errors.LostError)
+        cluster = (errors.RetryableError, errors.OutcomeUnknown, errors.LostError, errors.LimitExceeded)
         return (OperationalError, OSError, *lost), (MessageNacked, *cluster, *refused)
 
     def disconnect(self) -> None:

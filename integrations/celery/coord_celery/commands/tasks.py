@@ -109,13 +109,9 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     app, module = ctx.obj.app, ctx.find_root().params.get("app")
     client = app.coord_link.client()
     overview = _read_overview(app, {name_of_app(app.main): measure_once(app, client)})
-    problems = list(overview.problems)
-    unchecked = [overview.unchecked] if overview.unchecked else []
-    room_problems = room.check_room(client)
-    if room_problems is None:
-        unchecked.append(room.UNCHECKED)
-    else:
-        problems = room_problems + problems
+    room_problems, unchecked_room = room.check_room(client)
+    problems = [*room_problems, *overview.problems]
+    unchecked = [text for text in (overview.unchecked, unchecked_room) if text]
 
     app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
     for problem in problems if as_json else without_repeated_advice(problems):

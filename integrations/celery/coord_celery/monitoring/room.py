@@ -4,11 +4,8 @@ Nodes report a full disk.  But no query tells how many values still fit, so this
 The console does not use it, because it only reads.
 """
 
-from coord_celery.monitoring.problem import Kind, Problem
+from coord_celery.monitoring.problem import Kind, Problem, sentences
 from coord_core import Client, errors
-
-#: What `why` lists as not checked if the access token may not write.
-UNCHECKED = "whether the cluster is full, which needs the role `use`"
 
 _PROBE_PATH = "/celery/probe"
 #: A reservation with the largest options fits into this.
@@ -16,26 +13,27 @@ _PROBE_BYTES = 4096
 _PROBE_TTL_S = 0.001
 
 _EFFECTS = "New calls of singleton tasks and workflows fail, and the beat can stand still"
-_ADVICE = "These limits hold for all namespaces together. Delete unused values, or write them with a TTL"
+_ADVICE = "This limit holds for all namespaces together. Delete unused values and other resources, or write values with a TTL"
 
 
-def check_room(client: Client) -> list[Problem] | None:
-    """Report an error if the cluster refuses new values.  Return None if the client may not write.  Raises its other errors."""
+def check_room(client: Client) -> tuple[list[Problem], str]:
+    """Return an error if the cluster refuses new values, and a description of what could not be checked; "" if all was."""
     statuses = client.status().answered
     for status in statuses:
         if status.refuses:
-            return [_full(f"It refuses new commands, so no singleton or limited task starts: {status.refuses.rstrip('.')}")]
-    if any(status.token_role == "read" for status in statuses):
-        return None  # a refused write would be logged in the audit log
+            return [_error("The cluster refuses new commands", f"No singleton or limited task starts: {status.refuses}")], ""
+    if any(status.token_role == "read" for status in statuses):  # a refused write would be logged in the audit log
+        return [], "whether the cluster is full, which needs the role `use`"
+
     try:
         client.value(_PROBE_PATH).set(bytes(_PROBE_BYTES), ttl=_PROBE_TTL_S)
-    except errors.PermissionDenied:
-        return None
     except errors.LimitExceeded as error:
         limit = f"It has reached its limit of {error.details['limit']:,} for {error.details['what']}"
-        return [_full(f"{limit}. {_EFFECTS}. {_ADVICE}")]
-    return []
+        return [_error("The cluster is full", sentences(limit, _EFFECTS, _ADVICE))], ""
+    except errors.CoordError as error:
+        return [], f"whether the cluster is full ({errors.failure_reason(error)})"
+    return [], ""
 
 
-def _full(to_do: str) -> Problem:
-    return Problem("error", Kind.CLUSTER_FULL, "The cluster is full", to_do, namespace="", about="state")
+def _error(statement: str, to_do: str) -> Problem:
+    return Problem("error", Kind.CLUSTER_FULL, statement, to_do.rstrip("."), namespace="", about="state")
