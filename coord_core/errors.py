@@ -429,8 +429,8 @@ SESSION_LOST_TEXT = "the request was sent, but then the session was lost; it may
 def failure_reason(error: BaseException) -> str:
     """Return why a call has failed, without the statement that its request may have been applied.
 
-    This is for a message about an outcome that is certain, such as "the task was not sent".  Its reader would take the request for
-    the task.
+    This is for a message about an outcome that is certain.  "The task was not sent: the request was sent" would read
+    as a contradiction.
     """
     text = str(error).replace(UNANSWERED_TEXT, "the cluster did not answer in time")
     return text.replace(SESSION_LOST_TEXT, "the session was lost")

@@ -249,7 +249,7 @@ class _Worker:
             await self._consumer.commit()
         except (RetryableError, OutcomeUnknown, LostError, NotHolder, NotFound) as error:
             self._options.settings.note(
-                f"coord: offset {message.offset} of {self._options.path} was processed, but may not be committed: {error.message}"
+                f"coord: offset {message.offset} of {self._options.path} was processed, but can come again: {error.message}"
             )
 
 

@@ -552,9 +552,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         except (CoordError, TimeoutError) as failure:
             if error is None:
                 raise
-            logger.warning(
-                "messages of %s can come again: they were processed, but may not be committed: %s", self._source.full_path, failure
-            )
+            logger.warning("messages of %s can come again: their commit was not confirmed: %s", self._source.full_path, failure)
 
     async def _fetch_or_wait(self, *, return_if_idle: bool = False) -> Feed | None:
         """Make progress towards the next message.  `return_if_idle`: return an idle feed instead of waiting for it."""

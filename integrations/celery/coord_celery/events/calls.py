@@ -167,7 +167,7 @@ class Calls:
                 for batch in in_batches(map(encode, own)):
                     topic.publish_all(batch)
             except (errors.CoordError, OSError, RuntimeError) as error:  # the last: a program that exits cannot start threads
-                logger.debug("%d events about calls may not be recorded: %s", len(own), error)
+                logger.debug("%d events about calls may be lost: %s", len(own), error)
 
 
 def _event(kind: str, **fields: object) -> Event:

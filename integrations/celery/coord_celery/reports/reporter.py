@@ -74,7 +74,7 @@ class Reporter:
             store(self._session.client())
         except Exception as error:  # noqa: BLE001 - the other reports go on
             if not self._is_failing:
-                logger.warning("the outcomes of tasks may not be stored for operators, trying again: %s", error)
+                logger.warning("storing the outcomes of tasks was not confirmed, trying again: %s", error)
             self._is_failing = True
         else:
             self._is_failing = False

@@ -197,7 +197,7 @@ class WorkerSession:
             client.close()
         except errors.CoordError as error:
             setting = with_real_names("coord_session_ttl")
-            logger.warning("the session with coord may not be closed; then it expires after %s: %s", setting, error)
+            logger.warning("the session with coord may still be open; it expires after %s: %s", setting, error)
 
     def _close_after_tasks(self, client: Client, session_id: int) -> None:
         """Close the client of a lost session when no work relies on its locks, or else when the session has expired.

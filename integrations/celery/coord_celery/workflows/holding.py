@@ -194,7 +194,7 @@ class Holding:
         except errors.RequestError as error:
             logger.warning("the lock %s may be held for %g s after its workflow: %s", self.run.path, self.run.hold_s, error)
         except errors.CoordError as error:
-            logger.warning("the end of task %s in the workflow %s may not be recorded yet: %s", self.task_id, self.run.path, error)
+            logger.warning("the end of task %s in the workflow %s is not confirmed yet: %s", self.task_id, self.run.path, error)
             needs_retry = True
         finally:
             if has_ended and needs_retry:
@@ -273,7 +273,9 @@ class Holding:
                 self._on_lost(error)
                 return
             except errors.CoordError as error:
-                logger.warning("the lock %s of task %s may not be renewed, trying again: %s", self.run.path, self.task_id, error)
+                logger.warning(
+                    "renewing the lock %s of task %s was not confirmed, trying again: %s", self.run.path, self.task_id, error
+                )
             with self._changing:
                 if not self._ended.is_set():
                     self._set_deadline(self.stop_at_ns)

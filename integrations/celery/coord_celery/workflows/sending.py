@@ -73,7 +73,7 @@ def _record_pending_step(
         if extends_lock:
             pending.keep_lock(link.client(), run, delay_s)
     except errors.CoordError as error:
-        logger.warning("a step of the workflow %s is sent, but may not be recorded: %s", run.path, error)
+        logger.warning("a step of the workflow %s is sent, but its record was not confirmed: %s", run.path, error)
         if parent is not None:
             parent.deferred.append(record_late)
         return pending.NO_RECEIPT
