@@ -215,12 +215,12 @@ def _long_status_timeout(monkeypatch):
     monkeypatch.setattr("coord_core.client.blocking.client.Client.status.__defaults__", (60,))
 
 
-def test_why_reports_the_other_problems_if_its_write_is_not_answered(app):
-    expected = invoke(app, "why")
+def test_why_adds_a_notice_to_the_other_problems_if_its_write_is_not_answered(app):
+    others = invoke(app, "why")[1].splitlines()
     with mock.patch.object(DistributedValue, "set", side_effect=errors.OutcomeUnknown(errors.UNANSWERED_TEXT)):
-        assert invoke(app, "why") == expected
-        with mock.patch("coord_celery.monitoring.monitor.problems_of", return_value=[]):
-            assert "whether the cluster is full (the cluster did not answer in time)" in invoke(app, "why")[1]
+        lines = invoke(app, "why")[1].splitlines()
+    notice = "notice: It is not known whether the cluster is full. A test write has failed: the cluster did not answer in time."
+    assert sorted(lines) == sorted([*others, notice])
 
 
 def test_why_reports_a_full_cluster_until_there_is_room(app, fill):

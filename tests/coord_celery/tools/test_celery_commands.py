@@ -20,7 +20,7 @@ from tests.coord_celery.command_line import invoke
 from tests.support.tiers import more, slow
 from tests.support.waiting import TIMEOUT_S, until
 
-#: The arguments of the commands that need some.  NAME stands for the name of the depot.
+#: The arguments of the commands that take some.  NAME stands for the name of the depot.
 ARGUMENTS = {
     "query_task": "NAME-running NAME-scheduled",
     "revoke": "NAME-unknown",
@@ -31,6 +31,7 @@ ARGUMENTS = {
     "autoscale": "3 2",
     "add_consumer": "NAME-extra",
     "cancel_consumer": "NAME-extra",
+    **dict.fromkeys(("conf", "registered", "objgraph", "memdump", "pool_grow", "pool_shrink"), ""),  # their defaults will do
 }
 
 #: The commands that print text, and the pattern of their keys.
@@ -51,6 +52,8 @@ class Answer:
 def remote_commands():
     """Return the commands of `celery inspect`, and then those of `celery control` except `shutdown`."""
     visible = [(meta.type, name) for name, meta in Panel.meta.items() if meta.visible and name != "shutdown"]
+    with_arguments = {name for _, name in visible if Panel.meta[name].args or Panel.meta[name].variadic}
+    assert with_arguments <= ARGUMENTS.keys(), "without its arguments, a new command would only fail alike in both workers"
     visible.sort(key=lambda command: command[0] != "inspect")
     return [f"{kind} {name} {ARGUMENTS.get(name, '')}".strip() for kind, name in visible]
 

@@ -110,7 +110,7 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     client = app.coord_link.client()
     overview = _read_overview(app, {name_of_app(app.main): measure_once(app, client)})
     room_problems, unchecked_room = room.check_room(client)
-    problems = [*room_problems, *overview.problems]
+    problems = sorted([*room_problems, *overview.problems], key=lambda problem: LEVELS.index(problem.level))
     unchecked = [text for text in (overview.unchecked, unchecked_room) if text]
 
     app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"

@@ -12,26 +12,30 @@ _PROBE_PATH = "/celery/probe"
 _PROBE_BYTES = 4096
 _PROBE_TTL_S = 0.001
 
+_NEEDS_ROLE = "whether the cluster is full, which needs the role `use`"
 _EFFECTS = "New calls of singleton tasks and workflows fail, and the beat can stand still"
 _ADVICE = "This limit holds for all namespaces together. Delete unused values and other resources, or write values with a TTL"
 
 
 def check_room(client: Client) -> tuple[list[Problem], str]:
-    """Return an error if the cluster refuses new values, and a description of what could not be checked; "" if all was."""
+    """Return the problems, and what the client's access token may not check; "" if it may check everything."""
     statuses = client.status().answered
     for status in statuses:
         if status.refuses:
             return [_error("The cluster refuses new commands", f"No singleton or limited task starts: {status.refuses}")], ""
     if any(status.token_role == "read" for status in statuses):  # a refused write would be logged in the audit log
-        return [], "whether the cluster is full, which needs the role `use`"
+        return [], _NEEDS_ROLE
 
     try:
         client.value(_PROBE_PATH).set(bytes(_PROBE_BYTES), ttl=_PROBE_TTL_S)
     except errors.LimitExceeded as error:
         limit = f"It has reached its limit of {error.details['limit']:,} for {error.details['what']}"
         return [_error("The cluster is full", sentences(limit, _EFFECTS, _ADVICE))], ""
+    except errors.PermissionDenied:
+        return [], _NEEDS_ROLE
     except errors.CoordError as error:
-        return [], f"whether the cluster is full ({errors.failure_reason(error)})"
+        to_do = f"A test write has failed: {errors.failure_reason(error).rstrip('.')}"
+        return [Problem("notice", Kind.UNKNOWN, "It is not known whether the cluster is full", to_do, "", about="state")], ""
     return [], ""
 
 

@@ -104,7 +104,10 @@ class ChildMonitor:
                 self._release_dead_child(slot)
 
     def _log_lock_lost(self, slot: Slot) -> None:
-        """Log it once.  This thread and the watchdog both signal the child until it has ended or holds no lock."""
+        """Log it once.  This thread and the watchdog both signal the child until it has ended or holds no lock.
+
+        If the child reacts to the watchdog's signal first, nothing is logged here.  Celery logs a task that fails with `LockLost`.
+        """
         holder = (slot.pid, slot.started, slot.session)
         if holder not in self._logged_fenced:
             self._logged_fenced.add(holder)
