@@ -12,7 +12,11 @@ from unittest import mock
 import pytest
 from celery import Celery, states
 from coord_celery import init_app, limited_task, singleton_task
+from coord_celery.beat.scheduler import Scheduler
+from coord_celery.beat.sharded_map import ShardedMap
+from coord_celery.commands.queue import keys_of
 from coord_celery.testing import without_servers
+from coord_celery.throttled_log import ThrottledLog
 
 from coord_core import DistributedValue, errors
 from coord_core.config import StorageConfig
@@ -176,6 +180,30 @@ def test_revoke_warns_that_it_is_not_recorded(declare, fill, caplog):
     fill()
     result.revoke()
     assert "can run after a deploy, because the cluster is full" in caplog.text
+
+
+@pytest.mark.more
+def test_beat_without_room_for_its_progress_says_so_once_and_goes_on_later(app, declare, monkeypatch, caplog):
+    declare()
+    app.conf.beat_schedule = {"often": {"task": "sync", "schedule": 0.1, "args": (7,)}}
+    monkeypatch.setattr("coord_celery.beat.plan.RETRY_MS", 10)
+    monkeypatch.setattr("coord_celery.beat.plan._throttled_log", ThrottledLog())
+    monkeypatch.setattr("coord_celery.throttled_log.INTERVAL_S", 3600)
+    beat = Scheduler(app)
+
+    def tick_until(condition, what):
+        until(lambda: beat.tick() is not None and condition(), what)
+
+    try:
+        tick_until(lambda: beat._plan is not None, "the beat leads")
+        caplog.clear()
+        with mock.patch.object(ShardedMap, "write", side_effect=errors.LimitExceeded("no room")) as write:
+            tick_until(lambda: write.call_count > 30, "it tries again and again")
+        (line,) = [message for message in caplog.messages if message.startswith("beat:")]
+        assert "due tasks wait, because the cluster has no room" in line
+        tick_until(lambda: keys_of(app), "the task is sent")
+    finally:
+        beat.close()
 
 
 @pytest.mark.quick(2, more=10)

@@ -152,7 +152,7 @@ def test_coord_is_blamed_once_if_it_has_killed_the_process_and_never_otherwise(p
 @pytest.mark.parametrize("cause", REASONS)
 def test_operators_get_advice_for_each_cause_that_is_not_about_memory(cause):
     meaning, advice = explain_error(f"WorkerLostError: coord stopped shop.rebuild, because {REASONS[cause]}")
-    assert meaning == ": coord stopped it"
+    assert meaning == ": coord stopped that run"
     assert "memory" not in advice
     assert ("coord_session_ttl" in advice) == (cause is StopCause.SESSION_NOT_RENEWED)
 

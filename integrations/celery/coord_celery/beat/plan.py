@@ -13,9 +13,11 @@ from coord_celery.beat.due_times import EntryProgress, due_after, open_due_times
 from coord_celery.beat.entries import BeatEntry
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import Place, StoredProgress
+from coord_celery.throttled_log import ThrottledLog
 from coord_core import errors
 
 logger = logging.getLogger("coord.celery")
+_throttled_log = ThrottledLog()
 
 #: How many due times are stored as pending, published, and stored as done in one batch.  If a beat dies in between, about this many
 #: are published again.
@@ -121,15 +123,18 @@ class ShardPlan:
         The caller calls `published` for each published task, then `put_back`, and `close` at the end.
         """
         opened, before = 0, {}
+        missed: dict[str, str] = {}
         while self.next_ms <= now_ms and opened < BATCH:
             name = heapq.heappop(self._heap)[1]
             before[name] = self._progress[name]
-            opened += self._open_due_times(name, now_ms)
+            opened += self._open_due_times(name, now_ms, missed)
         try:
             self._write_shard()
-        except errors.LimitExceeded as error:  # the list of unpublished due times does not fit in the shard
-            logger.error("beat: %d entries wait until others of their shard are published: %s", len(before), error)
+        except errors.LimitExceeded as error:  # the cluster is full, or the unpublished due times do not fit in the shard
+            _throttled_log.error("beat: due tasks wait, because the cluster has no room for the schedule's progress: %s", error)
             self._undo_open(before, now_ms)
+        else:
+            self._log_missed(missed)
         self._refused.clear()
         for name in self._taken:
             for due_ms in self._progress[name].open_ms:
@@ -159,8 +164,8 @@ class ShardPlan:
             self._reschedule(name, now_ms)
         self._taken.clear()
 
-    def _open_due_times(self, name: str, now_ms: int) -> int:
-        """Open the due times of an entry, and return their number."""
+    def _open_due_times(self, name: str, now_ms: int, missed: dict[str, str]) -> int:
+        """Open the due times of an entry, and return their number.  If it has missed some, add its `catch_up` to `missed`."""
         progress, entry = self._progress[name], self._entries[name].celery
         catch_up = entry.options.get("catch_up", self._settings.catch_up)
         if not progress.open_ms:
@@ -172,12 +177,15 @@ class ShardPlan:
         self._taken.append(name)
         opened = self._progress[name]
         if opened.until_ms not in (progress.until_ms, *opened.open_ms):
-            logger.warning(
-                "beat: entry %s missed due times; with catch_up=%s, %d are published now", name, catch_up, len(opened.open_ms)
-            )
+            missed[name] = catch_up
             if not (opened.open_ms or opened.skipped_ms):
                 self._set_progress(name, replace(opened, skipped_ms=due_after(entry.schedule, progress.until_ms)))
         return len(opened.open_ms)
+
+    def _log_missed(self, missed: Mapping[str, str]) -> None:
+        for name, catch_up in missed.items():
+            count = len(self._progress[name].open_ms)
+            logger.warning("beat: entry %s missed due times; with catch_up=%s, %d are published now", name, catch_up, count)
 
     def _undo_open(self, before: Mapping[str, EntryProgress], now_ms: int) -> None:
         """Restore the progress from before `open`, and try the entries again after a pause.  What was open already stays taken."""

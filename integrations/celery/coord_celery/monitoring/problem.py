@@ -173,7 +173,7 @@ def quoted(text: str) -> str:
 def explain_error(detail: str) -> tuple[str, str]:
     """Return what a well-known error means, for the end of a statement, and the advice.  Both are "" for others."""
     if detail.startswith(f"WorkerLostError: {STOPPED_BY_COORD}"):
-        return ": coord stopped it", _advice_for_stop(detail)
+        return ": coord stopped that run", _advice_for_stop(detail)
     for name, (cause, advice) in _KNOWN_ERRORS.items():
         if detail.startswith(name):
             return f": {cause}", advice
