@@ -133,7 +133,7 @@ def test_step_is_stopped_if_an_operator_breaks_the_lock(shop):
     shop.start_worker("-c", "1", *STEPS)
     result = singleton_workflow(step(shop, "long", gate=shop.gate()), "nightly").delay()
     shop.client.lock("/nightly").break_(started(shop, "long")[0]["token"], "a test")
-    assert "SIGKILL" in str(result.get(timeout=60, propagate=False))
+    assert str(result.get(timeout=60, propagate=False)) == "coord stopped step, because its lock was taken away"
 
 
 @pytest.mark.slow
