@@ -56,12 +56,12 @@ def enforce(shared_state: SharedState, now_ns: int) -> list[Slot]:
         lease = shared_state.lease()
         if now_ns < slot.fence_at_ns(lease):
             continue
-        if stop(slot, fence, slot.cause_of_fence(lease)):
+        if _stop(slot, fence, slot.cause_of_fence(lease)):
             stopped.append(slot)
     return stopped
 
 
-def stop(slot: Slot, fence: LeaseFence, cause: StopCause) -> bool:
+def _stop(slot: Slot, fence: LeaseFence, cause: StopCause) -> bool:
     """Send the fence's signal to the slot's process; return False if it no longer exists.
 
     The cause of a kill is written first, because the worker reads it as soon as the process is dead.

@@ -3,8 +3,8 @@
 A process that kills a pool process first writes the cause into that one's slot (`pool/watchdog.py`).  Only that counts: a pool
 process without a cause was killed by something else, even if its lease has ended since.
 
-The child monitor and Celery's pool notice the death in either order.  So both call `record`, and the first one that knows the task
-logs it.
+The child monitor calls `record`, and the task's request calls `explain`, in either order.  So both read the cause, and the first
+one that knows the task logs it.
 """
 
 import logging
