@@ -18,7 +18,7 @@ from bench.peers.install import TREE
 from scripts import deps
 from tests.coord_celery.manual import production_settings
 
-_BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ"}
+_BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ 3"}
 _DRAIN_S_MAX = 300
 #: Draining ends if no call has succeeded for this long.  It exceeds the minute after which the cluster replaces a lost turn.
 _STALL_S = 90

@@ -93,7 +93,7 @@ def test_task_of_a_full_worker_on_redis_runs_again_after_a_kill(production_shop)
 @pytest.mark.xdist_group("celery")
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
 def test_worker_on_rabbitmq_runs_each_kind_of_task(production_shop):
-    shop = production_shop("RabbitMQ")
+    shop = production_shop("RabbitMQ 3")
     shop.start_worker("-c", "2")
     assert_each_kind_of_task_runs_once(shop)
 

@@ -106,7 +106,7 @@ def make_depot(tmp_path, broker_url, redis_socket, cluster):
     with contextlib.ExitStack() as stack:
 
         def make(*, has_plugin=True, **changes):
-            settings = production_settings("Redis" if broker_url.startswith("redis") else "RabbitMQ")
+            settings = production_settings("Redis" if broker_url.startswith("redis") else "RabbitMQ 3")
             if celery.VERSION < (5, 7):
                 settings.pop("coord_safe_redis", None)
             settings |= {
