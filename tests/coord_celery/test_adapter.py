@@ -34,7 +34,7 @@ ADAPTER = {name: tree for name, tree in TREES.items() if name.startswith("adapte
 OTHERS = {name: tree for name, tree in TREES.items() if name not in ADAPTER}
 
 LISTED = (*releases.OF_WORKERS, *releases.OF_WORKERS_WITH_REDIS, *releases.OF_BEATS_WITH_REDIS, *releases.OF_TESTS)
-LISTED += releases.OF_REDELIVERY
+LISTED += (*releases.OF_REDELIVERY, *releases.OF_RABBITMQ)
 
 #: The private methods that the adapter calls or overrides, and their parameters.
 METHODS = {

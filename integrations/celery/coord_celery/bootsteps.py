@@ -18,7 +18,7 @@ from celery import bootsteps
 from celery.exceptions import ImproperlyConfigured
 
 from coord_celery import callbacks
-from coord_celery.adapter.pools import Pool, is_forked, pool_of, slots_of
+from coord_celery.adapter.pools import Pool, is_forked, is_solo, pool_of, slots_of
 from coord_celery.adapter.releases import check_worker
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first
@@ -110,7 +110,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
                 _refuse_guarded_tasks(worker)
                 self._shared_state.mark_pool_hidden()
         self._dispatcher = TaskDispatcher(worker.app, session)
-        self._link.become_main_process(self._shared_state)
+        self._link.become_main_process(self._shared_state, has_solo_pool=is_solo(worker))
         worker.coord = self
 
     def _warn_if_programs_are_not_killed(self, conf: Any, settings: Settings) -> None:

@@ -12,6 +12,7 @@ A message can have copies only if
 - the broker marks it as redelivered,
 - workers have kept it for a good part of the visibility timeout (`HELD_PART`),
 - its worker has lost its connection to the broker since the message arrived,
+- RabbitMQ may have dropped that connection without the worker noticing (`may_have_lost_connection`),
 - with `coord_redeliver_after`, its worker has failed to renew since then, or has renewed half a period late, or is shutting down,
 - it was parked, because it may be parked, or sent to the broker, twice (`parking.py`),
 - a worker has sent it back to the broker, because that worker may have died before it acknowledged the original,
@@ -21,7 +22,8 @@ A message can have copies only if
 
 Other tasks store nothing.  An id is remembered for as long as workers have kept the message, plus two visibility timeouts.  So
 the cluster has at most `1 + 2 / HELD_PART` times as many ids as the workers have messages.  Each takes about 100 bytes.  A task
-that was sent again takes up two ids for a day.
+that was sent again takes up two ids for a day.  If a copy is only possible, and not likely, its id is remembered for
+`REMEMBERED_S`.
 
 If a worker dies after it has parked a message or sent it back, and before it acknowledges it, RabbitMQ delivers it again at once.
 Redis does that after the visibility timeout, when the cluster may have forgotten the id.  So there, the worker that gets the
@@ -63,6 +65,10 @@ SENT_AGAIN_S = 86400.0
 #: are likely.  At a thousand such tasks a second, these records take up two thirds of the values that a cluster can store.
 REMEMBERED_S = 600.0
 
+#: RabbitMQ can have dropped a connection unnoticed if a worker has kept a message with `acks_late` for this many seconds.  Shorter
+#: runs are not recorded: they are many, and a loss of the connection rarely hits one.
+UNNOTICED_LOSS_S = 10.0
+
 
 def is_redelivered(request: Any) -> bool:
     """Return whether the broker has marked the running task's message as redelivered."""
@@ -80,6 +86,22 @@ def was_worker_cut_off(task: Task) -> bool:
     if received_at is None:
         return False
     return bool(task._coord_link.renewals().has_lapsed_since(received_at))
+
+
+def may_have_lost_connection(task: Task) -> bool:
+    """Return whether RabbitMQ may have dropped the connection that has delivered the running task's message, unnoticed so far.
+
+    RabbitMQ then delivers the message again at once.  A worker notices a silent loss only when heartbeats stay away.  The pool
+    `solo` neither sends nor reads them while a task runs, so one long task also endangers the short ones that were prefetched with
+    it.
+    """
+    link = task._coord_link
+    received_at = task.request.get(RECEIVED)
+    if received_at is None or not link.settings.uses_rabbitmq:
+        return False
+    if link.has_solo_pool:
+        return True
+    return bool(task.acks_late and time.time() - received_at >= UNNOTICED_LOSS_S)
 
 
 def acknowledge_former(message: Any) -> None:
@@ -101,6 +123,7 @@ def can_have_copies(task: Task) -> bool:
         or message_id == request.id
         or task.name == WORKFLOW_TASK
         or is_delivered_again(task)
+        or may_have_lost_connection(task)
     )
 
 

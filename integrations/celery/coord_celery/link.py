@@ -90,6 +90,8 @@ class AppLink:
         self.role = Role.PRODUCER
         #: True in the main process of a prefork pool.
         self.has_pool_processes = False
+        #: True if tasks run in the thread that also serves the worker's connection to the broker.
+        self.has_solo_pool = False
         #: The thread that runs the event loop of that process.
         self._event_loop_thread: int | None = None
         self._worker_session: ProcessConnection | None = None
@@ -100,9 +102,10 @@ class AppLink:
         # The URL that the program had set when the settings were read.
         self._url_set: object = None
 
-    def become_main_process(self, shared_state: SharedState | None) -> None:
+    def become_main_process(self, shared_state: SharedState | None, *, has_solo_pool: bool = False) -> None:
         """The app's worker starts in this process.  `shared_state`: None if its pool has no processes."""
         self.role, self._shared_state, self.has_pool_processes = Role.MAIN_PROCESS, shared_state, shared_state is not None
+        self.has_solo_pool = has_solo_pool
 
     def use_session(self, session: ProcessConnection) -> None:
         """The worker has started its session.  Until now, the program's own bootsteps have published like a producer."""
@@ -116,6 +119,7 @@ class AppLink:
         """The app's worker has stopped."""
         self.role, self._worker_session, self._shared_state = Role.PRODUCER, None, None
         self.has_pool_processes, self._event_loop_thread = False, None
+        self.has_solo_pool = False
 
     def become_pool_process(self) -> None:
         """Celery has started this process for the app's worker.  Does nothing if that worker's pool has no processes."""

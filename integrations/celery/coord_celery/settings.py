@@ -32,6 +32,7 @@ from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 
 from coord_celery.adapter.app import hide_setting, is_default_broker
+from coord_celery.connections import driver_of
 from coord_celery.definition.hashed_keys import hash_setting
 from coord_celery.project import Project
 from coord_celery.setting_names import misconfigured, prefixed, real_name
@@ -102,6 +103,8 @@ class Settings:
     project: Project = field(default_factory=Project, compare=False)
     #: Seconds after which Redis redelivers an unacknowledged message: a transport option of the broker.
     visibility_timeout_s: float = field(default=VISIBILITY_TIMEOUT_S, compare=False)
+    #: Whether workers get their messages from RabbitMQ.
+    uses_rabbitmq: bool = field(default=False, compare=False)
     #: `coord_events_topic`; "" if events are not recorded.  `events/settings.py` validates it.
     events_topic: str = field(default="", compare=False)
     #: `coord_redeliver_after`; None if it is off.
@@ -137,6 +140,7 @@ class Settings:
             lease_margin_s=_lease_margin_s(app.conf, ttl_s=ttl_ms / 1000),
             project=Project.of(app),
             visibility_timeout_s=_visibility_timeout_s(app.conf),
+            uses_rabbitmq=_uses_rabbitmq(app),
             events_topic=str(app.conf.get("coord_events_topic") or ""),
             redeliver_after_s=_redeliver_after_s(app.conf),
             kills_programs=_kills_programs(app.conf),
@@ -261,6 +265,13 @@ def _kills_programs(conf: Any) -> bool:
     if setting not in (None, False, True):  # the text "False" must not turn it on
         raise misconfigured(f"coord_kill_programs must be True or False, not {setting!r}", conf)
     return bool(setting) and sys.platform == "linux"
+
+
+def _uses_rabbitmq(app: Celery) -> bool:
+    try:
+        return driver_of(app.connection_for_read()) == "amqp"
+    except ImportError:  # another broker's library is missing, and not needed to inspect the cluster
+        return False
 
 
 def _visibility_timeout_s(conf: Any) -> float:

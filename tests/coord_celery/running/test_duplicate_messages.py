@@ -13,7 +13,7 @@ from celery import Celery
 from celery.app.trace import build_tracer
 from celery.exceptions import Reject
 from coord_celery import LimitedOptions, SingletonOptions, limited_task, singleton_task
-from coord_celery.copies import acknowledge_former
+from coord_celery.copies import REMEMBERED_S, acknowledge_former, remembered_s, run_record_path
 from coord_celery.messages import MESSAGE_ID_HEADER
 from coord_celery.settings import VISIBILITY_TIMEOUT_S
 from coord_celery.waiting.parking import parking_path
@@ -97,6 +97,77 @@ def test_first_delivery_is_dropped_if_a_later_one_has_run(app, declare, runs):
     run(task, message, redelivered=True)
     run(task, message, held=LONG)
     assert len(runs) == 1
+
+
+@pytest.fixture
+def worker(app, monkeypatch):
+    """Return a function that lets this process act as a worker with a broker and a pool."""
+
+    def act_as(broker, pool):
+        monkeypatch.setattr("coord_celery.settings._uses_rabbitmq", lambda _: broker == "rabbitmq")
+        app.coord_link.has_solo_pool = pool == "solo"
+
+    return act_as
+
+
+@pytest.mark.parametrize("is_copy_first", [False, True])
+@pytest.mark.parametrize(("pool", "acks_late", "held"), [("solo", False, 0), ("solo", True, 0), ("prefork", True, 10)])
+def test_message_runs_once_if_rabbitmq_has_dropped_the_connection_unnoticed(
+    app, declare, runs, worker, pool, acks_late, held, is_copy_first
+):
+    """Nothing marks the first delivery.  Another worker can run the copy before it."""
+    worker("rabbitmq", pool)
+    task = declare(acks_late=acks_late)
+    task.delay()
+    message = take(task)
+    deliveries = [{"held": held}, {"redelivered": True}]
+    for delivery in reversed(deliveries) if is_copy_first else deliveries:
+        run(task, message, **delivery)
+    assert len(runs) == 1
+
+
+def test_run_that_gets_long_is_recorded_for_ten_minutes_on_rabbitmq(app, declare, runs, worker, monkeypatch):
+    worker("rabbitmq", "prefork")
+    ttls = []
+
+    def take_long(task):
+        monkeypatch.setattr("coord_celery.copies.UNNOTICED_LOSS_S", 0)
+        ttls.append(remembered_s(task, message.headers[MESSAGE_ID_HEADER]))
+
+    task = declare(take_long, acks_late=True)
+    task.delay()
+    message = take(task)
+    run(task, message)
+    run(task, message, redelivered=True)
+    assert ttls == [REMEMBERED_S]
+
+
+@pytest.mark.parametrize(
+    ("broker", "pool", "acks_late", "held"),
+    [("redis", "solo", True, 60), ("rabbitmq", "prefork", False, 60), ("rabbitmq", "prefork", True, -60)],
+)
+def test_other_runs_leave_no_record(app, declare, runs, worker, broker, pool, acks_late, held):
+    """A negative time keeps a run short even if the machine stalls."""
+    worker(broker, pool)
+    task = declare(acks_late=acks_late)
+    task.delay()
+    message = take(task)
+    run(task, message, held=held)
+    assert len(runs) == 1
+    assert app.coord_link.client().value(run_record_path(task, message.headers[MESSAGE_ID_HEADER])).get() is None
+
+
+def test_retries_in_the_solo_pool_on_rabbitmq_are_no_copies(app, declare, runs, worker):
+    def retry_twice(task):
+        if task.request.retries < 2:
+            raise task.retry(countdown=0)
+
+    worker("rabbitmq", "solo")
+    task = declare(retry_twice)
+    task.delay()
+    for _ in range(3):
+        run(task, take(task))
+    assert runs == [0, 1, 2]
 
 
 def test_copy_of_a_task_that_was_skipped_is_dropped(app, runs):

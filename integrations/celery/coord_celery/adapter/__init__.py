@@ -15,5 +15,6 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     forking.py           fresh locks for cached properties in a forked process
     broker_errors.py     which errors of publishing are permanent
     remote_control.py    asks the workers over a connection of the plugin
-    quorum_queues.py     how Celery lets RabbitMQ delay messages
+    quorum_queues.py     how Celery lets RabbitMQ delay messages, and what they cost a worker otherwise
+    rabbitmq_*.py        changes to py-amqp's connections: waiting for the end of an alarm, and events without confirmations
 """

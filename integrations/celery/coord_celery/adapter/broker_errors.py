@@ -4,7 +4,7 @@ import struct
 from http import HTTPStatus
 from typing import Any
 
-from amqp.exceptions import AccessRefused, IrrecoverableChannelError
+from amqp.exceptions import AccessRefused, IrrecoverableChannelError, NotFound
 from kombu.exceptions import OperationalError
 
 #: Names of exception classes, and error codes of RabbitMQ (312: the message reaches no queue), Redis and Amazon SQS.
@@ -25,9 +25,17 @@ def is_denied(error: BaseException) -> bool:
     return bool(_aws(error, "ResponseMetadata", "HTTPStatusCode") == HTTPStatus.FORBIDDEN)
 
 
+def is_queue_down(error: BaseException) -> bool:
+    """Return whether RabbitMQ has the queue, but cannot reach it, usually because its node is down.
+
+    The code is the same as for what is missing.  Only these texts are the same in all releases: "no queue" and "no exchange".
+    """
+    return isinstance(error, NotFound) and "NOT_FOUND - no " not in str(error)
+
+
 def is_permanent(error: Exception) -> bool:
     """Return whether the message can never be sent: its queue is missing, it is too large, or it cannot be encoded."""
-    if is_denied(error):
+    if is_denied(error) or is_queue_down(error):
         return False
     codes = (type(error).__name__, getattr(error, "reply_code", ""), str(error).partition(" ")[0], _aws(error, "Error", "Code"))
     # Kombu counts KeyError among the connection errors of Redis, but only because its consumers can raise it.

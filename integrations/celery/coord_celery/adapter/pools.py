@@ -41,6 +41,11 @@ def pool_of(worker: Any) -> Pool:
     )
 
 
+def is_solo(worker: Any) -> bool:
+    """Return whether the worker's pool is `solo`, or a subclass of it."""
+    return any(each.__module__ == "celery.concurrency.solo" for each in worker.pool_cls.__mro__)
+
+
 def is_forked(worker: Any) -> bool:
     """Return whether the processes of a prefork pool will be forks of the main process."""
     if getattr(worker, "pool_start_method", "fork") != "fork":  # Celery 5.5 does not have this setting
@@ -57,4 +62,4 @@ def slots_of(worker: Any) -> int:
             return int(worker.pool.num_processes)
         if pool_of(worker) is Pool.GREENLETS:
             return int(worker.pool.limit)
-    return 1 if worker.pool_cls.__module__.endswith(".solo") else int(worker.concurrency or 0)
+    return 1 if is_solo(worker) else int(worker.concurrency or 0)

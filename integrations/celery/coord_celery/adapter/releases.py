@@ -77,6 +77,15 @@ OF_WORKERS_WITH_REDIS = (
     "kombu.transport.redis:QoS.restore_unacked",
     "kombu.transport.redis:QoS.restore_visible",
 )
+#: A worker needs these if its broker is RabbitMQ.
+OF_RABBITMQ = (
+    "amqp.connection:Connection._on_blocked",
+    "amqp.connection:Connection._on_unblocked",
+    "amqp.connection:Connection.drain_events",
+    "amqp.channel:Channel.basic_publish_confirm",
+    "kombu.connection:Connection.declared_entities",
+    "kombu.connection:Connection.qos_semantics_matches_spec",
+)
 #: `coord_redeliver_after` needs these.
 OF_REDELIVERY = (
     "celery.worker.request:Request._apply_result",
@@ -96,8 +105,9 @@ OF_TESTS = ("app:_backend_cache", "app:_local", "app:_pool", "app:amqp._producer
 def check_worker(app: Celery) -> None:
     """Raise `ImproperlyConfigured` if something is missing that the app's worker needs.  Warn of a release that was not tested."""
     with app.connection_for_read() as connection:
-        uses_redis = connection.get_transport_cls().driver_type == "redis"
-    require(app, (*OF_WORKERS, *(OF_WORKERS_WITH_REDIS if uses_redis else ())))
+        driver_type = connection.get_transport_cls().driver_type
+    of_broker = {"redis": OF_WORKERS_WITH_REDIS, "amqp": OF_RABBITMQ}.get(driver_type, ())
+    require(app, (*OF_WORKERS, *of_broker))
     if not all(OLDEST <= _minor_release(library.__version__) <= NEWEST for library in (celery, kombu)):
         logger.warning("coord_celery has found all that it needs, but it was not tested with these releases: %s", _advice())
 

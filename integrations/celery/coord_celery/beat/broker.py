@@ -1,7 +1,8 @@
 """`BrokerConnection`: the broker connection of a beat, and what a failed publish means for the schedule.
 
 RabbitMQ confirms each message on this connection.  Without that, the last messages before a crash of the broker are lost without an
-error.  Redis accepts each task only once (`published_once`).
+error.  During an alarm of RabbitMQ, a publish waits for its confirmation without a timeout.  Redis accepts each task only once
+(`published_once`).
 """
 
 from enum import Enum
@@ -13,7 +14,8 @@ from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
 from coord_celery import connections
-from coord_celery.adapter.broker_errors import is_denied
+from coord_celery.adapter.broker_errors import is_denied, is_queue_down
+from coord_celery.adapter.rabbitmq_alarms import AlarmWait
 from coord_celery.adapter.redis_sentinel import MasterCheck
 from coord_celery.beat.published_once import PublishedOnce
 from coord_celery.beat.settings import BeatSettings
@@ -30,7 +32,8 @@ class PublishOutcome(Enum):
 
     #: The broker has the task, or the task can never be published.
     DONE = "done"
-    #: The broker or the cluster refuses this task for now, for example because a queue is full.  Other tasks can be published.
+    #: The broker or the cluster refuses this task for now, for example because its queue is full or down.  Other tasks
+    #: can be published.
     REFUSED = "refused"
     #: As `REFUSED`, because the broker's user lacks a permission.  Another beat may have it.
     DENIED = "denied"
@@ -47,6 +50,8 @@ class BrokerConnection:
         self._timeout_s = settings.publish_ms / 1000
         self._published_once = PublishedOnce(settings.schedule)
         self._master_check = MasterCheck()
+        self._is_closed = False
+        self._alarm_wait = AlarmWait("beat: due tasks", is_stopping=lambda: self._is_closed)
         #: The options with which to publish a task.
         self.options: dict[str, Any] = {"confirm_timeout": self._timeout_s}
         #: Whether the broker accepts each task only once.  Otherwise the next beat may publish a task again.
@@ -58,10 +63,19 @@ class BrokerConnection:
         This call may take long, so the caller then checks that this beat still leads.
         """
         producer = self.producer()
-        if connections.driver_of(producer.connection) == "redis":
+        driver = connections.driver_of(producer.connection)
+        if driver == "amqp":
+            # Declare the queues again.  RabbitMQ 3 confirms and drops a message for a queue whose node is down, but refuses to
+            # declare that queue.
+            producer.connection.declared_entities.clear()
+        if driver == "redis":
             self._master_check.follow_master(producer.channel)  # not for each task: the master must know this beat
             self._published_once.start(producer.channel, cluster_id)
             self.deduplicates = self._published_once.is_possible
+
+    def is_blocked(self) -> bool:
+        """Return whether RabbitMQ has blocked the connection because of an alarm.  Any thread may call it."""
+        return self._alarm_wait.is_blocked
 
     def stored(self) -> None:
         """Record that the cluster has stored all tasks sent so far as published."""
@@ -78,6 +92,7 @@ class BrokerConnection:
             if driver in ("redis", "amqp"):
                 self.options["retry"] = False  # kombu would retry and wait each time; the beat has its own retries
             connections.connect(connection)
+            self._alarm_wait.use(connection)
         return self._producer
 
     def outcome_of(self, error: BaseException) -> PublishOutcome:
@@ -89,6 +104,8 @@ class BrokerConnection:
         causes = causes_of(error)
         if any(map(is_denied, causes)):
             return PublishOutcome.DENIED
+        if any(map(is_queue_down, causes)):
+            return PublishOutcome.REFUSED
         if any(isinstance(cause, _PERMANENT_ERRORS) or str(cause).startswith("WRONGTYPE") for cause in causes):
             return PublishOutcome.DONE
         if any(isinstance(cause, refused) for cause in causes):
@@ -109,11 +126,15 @@ class BrokerConnection:
         frame: then neither side understands the other any more, and an orderly end would wait in vain.
         """
         self._published_once.keep()
+        self._alarm_wait.forget()
         producer, self._producer = self._producer, None
         if producer is not None:
             connections.abort(producer.connection)
 
     def close(self) -> None:
+        if self.is_blocked():  # RabbitMQ would not answer
+            self.disconnect()
+        self._is_closed = True
         producer, self._producer = self._producer, None
         if producer is not None:
             connections.close(producer.connection)

@@ -11,6 +11,7 @@ Threads make the calls that may block.  The scheduler only reads local state, wh
 import asyncio
 import contextlib
 import logging
+import math
 import threading
 from collections.abc import Callable, Iterator
 
@@ -37,9 +38,14 @@ _RECORD_TIMEOUT_S = 1.0
 
 
 class BeatElection:
-    """Takes part in the election from `start` to `close`."""
+    """Takes part in the election from `start` to `close`.
 
-    def __init__(self, settings: BeatSettings) -> None:
+    `is_broker_blocked`: whether the broker has said that it lets all publishers wait.  Another beat would only add a copy of the
+    task.
+    """
+
+    def __init__(self, settings: BeatSettings, *, is_broker_blocked: Callable[[], bool] = lambda: False) -> None:
+        self._is_broker_blocked = is_broker_blocked
         self._path, self._project = settings.path, settings.project
         self._candidacy: Candidacy | None = None
         self._closing = threading.Event()
@@ -81,7 +87,7 @@ class BeatElection:
 
     @contextlib.contextmanager
     def publishing(self) -> Iterator[None]:
-        """Publish in this context.  If that takes longer than the session's TTL, another beat leads."""
+        """Publish in this context.  If that hangs for longer than the session's TTL, another beat leads."""
         self._publishing_since_s = clock()
         try:
             yield
@@ -152,9 +158,14 @@ class BeatElection:
 
     def _watch_publishing(self) -> None:
         logged_s: float | None = None
+        blocked_at_s = -math.inf
         while not self._closing.wait(_RETRY_S):
+            if self._is_broker_blocked():
+                blocked_at_s = clock()
             since_s = self._publishing_since_s
-            if since_s is None or clock() - since_s < self._hangs_after_s or not self.lease_left_ms():
+            if since_s is None or not self.lease_left_ms():
+                continue
+            if clock() - max(since_s, blocked_at_s) < self._hangs_after_s:
                 continue
             if since_s != logged_s:
                 logged_s = since_s

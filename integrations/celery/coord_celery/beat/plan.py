@@ -148,7 +148,7 @@ class ShardPlan:
         self._pauses_ms.pop(name, None)
 
     def postpone(self, entry: BeatEntry) -> None:
-        """Record that the broker has refused the entry's task: it is retried after a pause, and other entries continue."""
+        """Record that the broker has not accepted the entry's task: it is retried after a pause, and other entries continue."""
         name = entry.celery.name
         self._refused.add(name)
         self._pauses_ms[name] = min(2 * self._pauses_ms.get(name, RETRY_MS // 2), _BACKOFF_MS_MAX)

@@ -97,7 +97,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self.app, {}, self._signing_keys(), self._report_refused
         )  # an invalid option in `beat_schedule` stops this beat here
         warn_of_unsigned(self.app)
-        self._election = BeatElection(self._settings)
+        self._election = BeatElection(self._settings, is_broker_blocked=self._broker.is_blocked)
         self._election.start()
 
     def tick(self, *_: Any, **__: Any) -> float:
@@ -258,6 +258,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     shard_plan.postpone(entry)
                     self._was_denied = True
                 case PublishOutcome.UNREACHABLE:
+                    # Try the others first next time.  RabbitMQ 4 does not answer about a queue whose node has crashed.
+                    shard_plan.postpone(entry)
                     return False
         return True
 

@@ -112,6 +112,8 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     room_problems, unchecked_room = room.check_room(client)
     problems = sorted([*room_problems, *overview.problems], key=lambda problem: LEVELS.index(problem.level))
     unchecked = [text for text in (overview.unchecked, unchecked_room) if text]
+    if app.coord_link.settings.uses_rabbitmq:  # only a publish would show an alarm, and RabbitMQ would keep its connection
+        unchecked.append("RabbitMQ's memory and disk alarms")
 
     app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
     for problem in problems if as_json else without_repeated_advice(problems):

@@ -16,7 +16,15 @@ from celery.exceptions import Reject
 from coord_celery import connections
 from coord_celery.adapter.redis_faults import may_be_error_of_broker
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
-from coord_celery.copies import held_long_s, is_delivered_again, record_run, remembered_s, run_record_path, was_worker_cut_off
+from coord_celery.copies import (
+    held_long_s,
+    is_delivered_again,
+    may_have_lost_connection,
+    record_run,
+    remembered_s,
+    run_record_path,
+    was_worker_cut_off,
+)
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
@@ -317,7 +325,7 @@ def _place_in_limits(run: Run, part: Part) -> int:
 def _message_id_to_record(run: Run) -> str | None:
     """Return the id of the message if copies of it may come later."""
     if not run.has_started:  # the message was skipped or replaced, or is a copy itself
-        if is_resent_id(run.number) or is_delivered_again(run.task):
+        if is_resent_id(run.number) or is_delivered_again(run.task) or may_have_lost_connection(run.task):
             return run.number
         return None
 
@@ -328,7 +336,7 @@ def _message_id_to_record(run: Run) -> str | None:
     if not run.task.acks_late:
         return None
     # The broker may have redelivered an `acks_late` task while it ran.  With a cooldown, such a copy would wait and then run, too.
-    if run.options._cooldown_s or is_delivered_again(run.task):
+    if run.options._cooldown_s or is_delivered_again(run.task) or may_have_lost_connection(run.task):
         return message_id_of(run.request)
     return None
 

@@ -26,6 +26,7 @@ from kombu.messaging import Producer
 
 from coord_celery import connections
 from coord_celery.adapter.broker_errors import is_denied, is_outage, is_permanent
+from coord_celery.adapter.rabbitmq_alarms import AlarmWait
 from coord_celery.adapter.redis_sentinel import MasterCheck
 from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
 from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, top_priority
@@ -119,6 +120,7 @@ class TaskDispatcher:
         #: Other projects without a worker, and when that was noticed.
         self._absent: dict[Project, float] = {}
         self._stopping = threading.Event()
+        self._alarm_wait = AlarmWait("tasks whose turn has come", is_stopping=self._stopping.is_set)
         self._thread = threading.Thread(target=self._run, name="coord-dispatcher", daemon=True)
 
     def start(self) -> None:
@@ -306,6 +308,8 @@ class TaskDispatcher:
         was_open = connection.connected
         try:
             connections.connect(connection)
+            if not was_open:
+                self._alarm_wait.use(connection)
             if connections.driver_of(connection) == "redis":
                 self._master_check.follow_master(self._producer.channel)
         except Exception as error:
