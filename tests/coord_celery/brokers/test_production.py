@@ -40,7 +40,7 @@ def assert_each_kind_of_task_runs_once(shop):
     results = [holder, *waiting]
     results += [shop.task("limited").delay("limit") for _ in range(3)]
     results += [shop.task("paced_quickly").delay("rate") for _ in range(3)]
-    results.append(shop.task("guarded").apply_async(("countdown",), countdown=0.2))
+    results.append(shop.task("guarded").apply_async(("countdown",), countdown=1))
     results.append(shop.app.tasks["render"].delay(group="debounce", call=0))
     for result in results:
         result.get(TIMEOUT_S)
@@ -92,8 +92,9 @@ def test_task_of_a_full_worker_on_redis_runs_again_after_a_kill(production_shop)
 @pytest.mark.more
 @pytest.mark.xdist_group("celery")
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
-def test_worker_on_rabbitmq_runs_each_kind_of_task(production_shop):
-    shop = production_shop("RabbitMQ 3")
+@pytest.mark.parametrize("settings", ["RabbitMQ 3", "RabbitMQ 4"])
+def test_worker_on_rabbitmq_runs_each_kind_of_task(production_shop, settings):
+    shop = production_shop(settings)
     shop.start_worker("-c", "2")
     assert_each_kind_of_task_runs_once(shop)
 
