@@ -1,4 +1,4 @@
-"""Tests nodes on databases from conda-forge, and through failovers of Patroni; ten minutes for all."""
+"""Tests databases and RabbitMQ 4 from conda-forge, and failovers of Patroni."""
 
 import argparse
 import os
@@ -19,6 +19,7 @@ PACKAGES = {
     "mysql-9": ["mysql-server=9"],
     "etcd": ["etcd"],
     "patroni": ["python=3.13", "pip"],
+    "rabbitmq": ["rabbitmq-server=4"],
 }
 PATRONI = "patroni[etcd3,psycopg3]>=4.1,<5"
 
@@ -53,6 +54,8 @@ def run_tests(programs: Sequence[Path], *arguments: str, **variables: str) -> bo
 
 def check(name: str, etcd: Path | None) -> bool:
     """Run the tests for one of `PACKAGES`."""
+    if name == "rabbitmq":
+        return run_tests([], "-m", "rabbitmq and not search", TEST_RABBITMQ=str(installed(name)))
     if name.startswith("mysql"):
         server = installed(name) / "mysqld"
         return run_tests([server], "-k", "mariadb or mysql", *STORAGE, *SQL, "tests/engines/test_mysql.py", TEST_MYSQL=str(server))

@@ -62,11 +62,13 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Tests that share a module's fixture run in one process.  Otherwise every process would start a cluster.
 
-    On an engine, some tests are left out.
+    Tests of RabbitMQ get their marker.  On an engine, some tests are left out.
     """
     for item in items:
         if isinstance(item, pytest.Function) and item.get_closest_marker("xdist_group") is None and _has_module_fixture(item):
             item.add_marker(pytest.mark.xdist_group(item.module.__name__))
+        if _names_rabbitmq(item):
+            item.add_marker(pytest.mark.rabbitmq)
         fixtures = getattr(item, "fixturenames", ())
         if os.environ.get(ENGINE) and (reason := reason_for(item.nodeid, fixtures)):
             item.add_marker(pytest.mark.skip(f"not on an engine: {reason}"))
@@ -102,6 +104,14 @@ def pytest_runtest_call() -> Generator[None, object, object]:
         if not gc.isenabled():
             gc.enable()
             pytest.fail("the test has left the garbage collector off")
+
+
+def _names_rabbitmq(test: pytest.Item) -> bool:
+    """Whether the test's id, a fixture or a parameter names RabbitMQ.  A parameter can select the server while the test runs."""
+    words = [test.nodeid, *getattr(test, "fixturenames", ())]
+    if hasattr(test, "callspec"):
+        words += [value for value in test.callspec.params.values() if isinstance(value, str)]
+    return any("rabbitmq" in word for word in words)
 
 
 def _has_module_fixture(test: pytest.Function) -> bool:
