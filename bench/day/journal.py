@@ -54,6 +54,18 @@ class Ended(Entry, frozen=True):
     has_failed: bool = False
 
 
+class Due(Entry, frozen=True):
+    """The beat has tried to publish a periodic task.  All attempts for one due time have the same name."""
+
+    name: str
+    due_s: float
+
+
+class DueRan(Entry, frozen=True):
+    name: str
+    at_s: float
+
+
 class WorkerKilled(Entry, frozen=True):
     worker: str
     at_s: float
@@ -103,7 +115,7 @@ class Totals(Entry, frozen=True):
     waiting: frozenset[str]
 
 
-_DECODER = msgspec.json.Decoder(Call | Received | Started | Ended | WorkerKilled | Period | Look | Totals)
+_DECODER = msgspec.json.Decoder(Call | Received | Started | Ended | Due | DueRan | WorkerKilled | Period | Look | Totals)
 
 
 def append(entry: Entry, path: Path = JOURNAL) -> None:

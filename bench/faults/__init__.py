@@ -1,15 +1,18 @@
-"""Celery with and without coord, while Redis or a worker fails: `python -m bench.faults`.
+"""Celery with and without coord, while the broker or a worker fails: `python -m bench.faults`.
 
-A *cell* of the table is one fault with one column's settings.  The journal and the installation are those of `bench.day`.
+A *cell* of a table is one fault with one column's settings.  The journal and the installation are those of `bench.day`.
 
 These modules run with the measured release:
 
 - `plan`: the calls, and when they are sent.
-- `app`: the tasks, and the publisher.
+- `app`: the tasks, the schedule and the publisher.
 
 These run with this checkout:
 
-- `cell`: the processes, the faults, and when a cell ends.
+- `broker`: the faults, and what a cell needs from its broker.
+- `redis_broker`, `rabbitmq_broker`: the servers of each table, and their faults.
+- `gateway`: one address in front of Redis.
+- `cell`: the other processes, the faults of workers, and when a cell ends.
 - `outcome`: evaluates a journal.
-- `__main__`: the table.
+- `__main__`: the tables.
 """

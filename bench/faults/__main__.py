@@ -1,4 +1,4 @@
-"""Runs Celery with and without coord while Redis or a worker fails, and prints a table.  bench/README.md explains its cells."""
+"""Runs Celery with and without coord while the broker or a worker fails, and prints tables.  bench/README.md explains them."""
 
 import argparse
 import logging
@@ -6,59 +6,113 @@ import signal
 import sys
 import tempfile
 import time
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from bench.day import release
-from bench.faults.cell import Cell, Column, Fault
+from bench.faults.broker import Broker, Fault
+from bench.faults.cell import Cell, Column
 from bench.faults.outcome import CellOutcome
+from bench.faults.rabbitmq_broker import FaultyRabbitMQ
+from bench.faults.redis_broker import FaultyRedis
 from bench.peers.install import TREE
+from scripts import engines
 
+_BROKERS: dict[str, type[Broker]] = {broker.name: broker for broker in (FaultyRedis, FaultyRabbitMQ)}
 _FAULTS = {fault.name.lower(): fault for fault in Fault}
 _COLUMNS = {column.name.lower(): column for column in Column}
 
 logger = logging.getLogger("bench.faults")
 
 
-def run_cells(cells: list[Cell], *, jobs: int) -> dict[tuple[Fault, Column], CellOutcome]:
+def select_rows(broker_names: Sequence[str], fault_names: Sequence[str]) -> list[tuple[str, Fault]]:
+    """Return the broker and the fault of each row.  Without `broker_names`, a fault selects the first table that has it."""
+    tables = {name: _BROKERS[name].rows for name in broker_names or _BROKERS}
+    if not fault_names:
+        return [(name, fault) for name, rows in tables.items() for fault in rows]
+    selected = []
+    for fault_name in dict.fromkeys(fault_names):
+        fault = _FAULTS[fault_name]
+        found = [(name, fault) for name, rows in tables.items() if fault in rows]
+        if not found:
+            raise ValueError(f"the table for {', '.join(tables)} has no fault {fault_name}")
+        selected += found if broker_names else found[:1]
+    return selected
+
+
+def make_broker(name: str, fault: Fault, *, has_classic_queue: bool) -> Broker:
+    if name == FaultyRedis.name:
+        return FaultyRedis(fault)
+    return FaultyRabbitMQ(fault, programs=engines.installed("rabbitmq"), has_classic_queue=has_classic_queue)
+
+
+def run_cells(cells: list[Cell], *, jobs: int) -> dict[Cell, CellOutcome | None]:
     with ThreadPoolExecutor(jobs) as pool:
         try:
-            outcomes = list(pool.map(_run_cell, cells))
+            return dict(zip(cells, pool.map(_run_cell, cells), strict=True))
         finally:
             for cell in cells:
                 cell.cancelled.set()
-    return {(cell.fault, cell.column): outcome for cell, outcome in zip(cells, outcomes, strict=True)}
 
 
-def _run_cell(cell: Cell) -> CellOutcome:
+def _run_cell(cell: Cell) -> CellOutcome | None:
+    """Returns None if the cell itself has failed, so that the results of the others are not lost."""
     start_s = time.monotonic()
-    outcome = cell.run()
-    if not cell.cancelled.is_set():
-        logger.info("%s: took %.0f s; %s", cell.name, time.monotonic() - start_s, outcome)
-        for label, names in outcome.problems().items():
-            logger.info("%s: %s: %s", cell.name, label, " ".join(sorted(names)))
+    try:
+        outcome = cell.run()
+    except Exception:
+        if not cell.cancelled.is_set():
+            logger.exception("%s: no result", cell.name)
+        return None
+    logger.info("%s: took %.0f s; %s", cell.name, time.monotonic() - start_s, outcome)
+    for label, names in outcome.problems().items():
+        logger.info("%s: %s: %s", cell.name, label, " ".join(sorted(names)))
     return outcome
 
 
-def format_table(outcomes: dict[tuple[Fault, Column], CellOutcome]) -> str:
+def format_table(outcomes: Mapping[tuple[Fault, Column], CellOutcome | None], *, labels: Mapping[Fault, str]) -> str:
     faults = dict.fromkeys(fault for fault, _ in outcomes)
     columns = dict.fromkeys(column for _, column in outcomes)
     lines = [f"| fault | {' | '.join(column.value for column in columns)} |", "|---|" + "---|" * len(columns)]
     for fault in faults:
-        lines.append(f"| {fault.value} | {' | '.join(str(outcomes[fault, column]) for column in columns)} |")
+        texts = [str(outcomes[fault, column] or "no result") for column in columns]
+        lines.append(f"| {labels[fault]} | {' | '.join(texts)} |")
     return "\n".join(lines)
+
+
+def print_tables(outcomes: Mapping[Cell, CellOutcome | None]) -> None:
+    for name, broker in _BROKERS.items():
+        table = {(cell.broker.fault, cell.column): outcome for cell, outcome in outcomes.items() if cell.broker.name == name}
+        if table:
+            print(f"{broker.title}\n\n{format_table(table, labels=broker.rows)}\n")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.faults", description=__doc__)
     parser.add_argument("target", type=release.parse_target, nargs="?", default=TREE, help="wheel or checkout (default: this)")
-    parser.add_argument("--fault", choices=_FAULTS, action="append", help="run only this row; can be repeated")
+    parser.add_argument("--broker", choices=_BROKERS, action="append", default=[], help="run only this table; can be repeated")
+    parser.add_argument(
+        "--fault",
+        choices=_FAULTS,
+        action="append",
+        default=[],
+        help="run only this row; can be repeated.  Without --broker, a row that both tables have is that of Redis",
+    )
     parser.add_argument("--column", choices=_COLUMNS, action="append", help="run only this column; can be repeated")
+    parser.add_argument(
+        "--classic-queue", action="store_true", help="on RabbitMQ 4, use the manual's settings for RabbitMQ 3 in the last column"
+    )
     parser.add_argument("--jobs", type=int, default=1, help="how many cells run at a time (default: %(default)s)")
     options = parser.parse_args()
     if options.jobs < 1:
         parser.error("--jobs must be at least 1")
-    faults = dict.fromkeys(_FAULTS[name] for name in options.fault or _FAULTS)
+    try:
+        rows = select_rows(options.broker, options.fault)
+    except ValueError as error:
+        parser.error(str(error))
+    if options.classic_queue and FaultyRabbitMQ.name not in dict(rows):
+        parser.error(f"--classic-queue needs --broker {FaultyRabbitMQ.name}")
     columns = dict.fromkeys(_COLUMNS[name] for name in options.column or _COLUMNS)
 
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
@@ -69,11 +123,18 @@ def main() -> None:
     folder = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=home))
     installed = release.install(options.target, folder=folder)
     logger.info("coord %s from %s; logs and journals: %s", installed.version, options.target, folder)
-    cells = [Cell(fault, column, release=installed, parent_folder=folder) for fault in faults for column in columns]
+    cells = [
+        Cell(make_broker(name, fault, has_classic_queue=options.classic_queue), column, release=installed, parent_folder=folder)
+        for name, fault in rows
+        for column in columns
+    ]
     try:
-        print(format_table(run_cells(cells, jobs=options.jobs)))
+        outcomes = run_cells(cells, jobs=options.jobs)
     except KeyboardInterrupt:
         sys.exit("interrupted")
+    print_tables(outcomes)
+    if None in outcomes.values():
+        sys.exit("some cells have no result: see the errors above")
 
 
 if __name__ == "__main__":

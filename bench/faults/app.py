@@ -1,18 +1,21 @@
-"""The application and its publisher.  Without COORD_URL, all tasks are plain, and nothing of coord is imported."""
+"""The application, its schedule and its publisher.  Without COORD_URL, all tasks are plain, and nothing of coord is imported."""
 
 import json
 import logging
 import os
+import signal
 import threading
 import time
+from datetime import datetime
 from typing import Any
 
 from celery import Celery, current_task, signals
 
-from bench.day.journal import Call, Ended, Received, Started, append
+from bench.day.journal import Call, Due, DueRan, Ended, Period, Received, Started, append
 from bench.faults import plan
 
 app = Celery(plan.APP_NAME)
+app.conf.beat_schedule = {"tick": {"task": "tick", "schedule": plan.BEAT_INTERVAL_S}}
 app.conf.update(json.loads(os.environ["FAULTS_SETTINGS"]))
 
 logger = logging.getLogger(plan.APP_NAME)
@@ -29,7 +32,22 @@ def record_receipt(request: Any, **_: Any) -> None:
     append(Received(request.id, worker=request.hostname, at_s=time.time()))
 
 
+def tick() -> None:
+    request = current_task.request
+    append(DueRan(plan.name_of({**(request.headers or {}), "id": request.id}), at_s=time.time()))
+
+
+def record_due_time(sender: str, headers: dict[str, Any], **_: Any) -> None:
+    if sender != "tick":
+        return
+    due_s = time.time()  # Celery's own beat counts the next interval from now
+    if "coord_due" in headers:
+        due_s = datetime.fromisoformat(headers["coord_due"]).timestamp()
+    append(Due(plan.name_of(headers), due_s=due_s))
+
+
 signals.task_received.connect(record_receipt)
+signals.before_task_publish.connect(record_due_time)
 
 if "COORD_URL" in os.environ:
     from coord_celery import init_app, limited_task, singleton_task
@@ -44,17 +62,24 @@ if "COORD_URL" in os.environ:
 else:
     for kind in plan.KINDS:
         app.task(name=kind)(work)
+app.task(name="tick")(tick)
 
 
-def publish() -> None:
-    """Send each call from its own thread, as a web server does, so that a publish that hangs does not postpone the next."""
+def publish(*, fills_workers: bool) -> None:
+    """Send each call from its own thread, as a web server does, so that a publish that hangs does not postpone the next.
+
+    Like a web server, the process then keeps its connections open: the broker may not have read all messages yet.
+    """
     logging.basicConfig(format="%(asctime)s %(message)s")
     app.finalize()
-    timers = [threading.Timer(call.at_s, _send, [call]) for call in plan.calls()]
+    start_s = time.time()
+    timers = [threading.Timer(call.at_s, _send, [call]) for call in plan.calls(fills_workers=fills_workers)]
     for timer in timers:
         timer.start()
     for timer in timers:
         timer.join()
+    append(Period("publishing", start_s=start_s, end_s=time.time()))
+    signal.pause()
 
 
 def _send(call: plan.FaultCall) -> None:

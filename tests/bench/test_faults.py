@@ -1,5 +1,7 @@
-"""The table of faults: its evaluation, and what the settings for production promise under each fault."""
+"""The tables of faults: their evaluation, and what the settings for production promise under each fault."""
 
+import os
+import socket
 import sys
 from pathlib import Path
 
@@ -7,14 +9,21 @@ import kombu
 import pytest
 
 import coord_core
-from bench.day.journal import Call, Ended, Journal, Received, Started, WorkerKilled
+from bench.day.journal import Call, Due, DueRan, Ended, Journal, Period, Received, Started, WorkerKilled
 from bench.day.release import Release
 from bench.faults import outcome, plan
-from bench.faults.__main__ import format_table
-from bench.faults.cell import Cell, Column, Fault, celery_settings
+from bench.faults.__main__ import format_table, select_rows
+from bench.faults.broker import COMMON_ROWS, Fault
+from bench.faults.cell import Cell, Column, celery_settings
+from bench.faults.gateway import Gateway
+from bench.faults.rabbitmq_broker import FaultyRabbitMQ
+from bench.faults.redis_broker import FaultyRedis
+from tests.coord_celery import rabbitmq
 from tests.coord_celery.manual import PAGES, production_settings
 
 CALLS = {call.name: call for call in plan.calls()}
+KINDS = {call.name: call.kind for call in plan.calls(fills_workers=True)}
+RABBITMQ_PROGRAMS = os.environ.get(rabbitmq.VARIABLE)
 
 # The reasons for a second run, in the words of brokers.md.
 LOST_ACKNOWLEDGEMENT = "its acknowledgement is lost"
@@ -37,8 +46,19 @@ def run(name, start_s, end_s):
     return [Started(name, retries=0, at_s=start_s, worker="a"), Ended(name, start_s=start_s, end_s=end_s)]
 
 
-def evaluate(*entries, has_limits=True, pending=()):
-    return outcome.evaluate(Journal(list(entries)), has_limits=has_limits, pending=set(pending), ended_workers=set())
+def evaluate(*entries, has_limits=True, pending=(), beat_stop_s=0, ended=(), hung=()):
+    return outcome.evaluate(
+        Journal([*entries, Period(outcome.BEAT, start_s=0, end_s=beat_stop_s)]),
+        planned=plan.calls(),
+        has_limits=has_limits,
+        pending=set(pending),
+        ended_processes=set(ended),
+        hung_processes=set(hung),
+    )
+
+
+def tick(due_s, *, runs=1):
+    return [Due(f"at {due_s}", due_s=due_s), *[DueRan(f"at {due_s}", at_s=due_s)] * runs]
 
 
 def has_run_twice_after_reconnecting(name, journal, log):
@@ -55,7 +75,7 @@ def reason_for_copy(name, journal, logs_by_worker):
     log = logs_by_worker[worker]
     has_lost_connection = "Connection to broker lost" in log
     arrivals = [receipt.at_s for receipt in journal.all(Received) if receipt.name == name]
-    has_lock = CALLS[name].kind in plan.KINDS_WITH_LOCK
+    has_lock = KINDS[name] in plan.KINDS_WITH_LOCK
     if any(first.start_s < at_s < first.end_s for at_s in arrivals):
         if has_lock:
             return None  # the worker must drop this copy
@@ -68,22 +88,42 @@ def reason_for_copy(name, journal, logs_by_worker):
     return None
 
 
+def check_production_cell(broker, folder):
+    this_checkout = Release(python=Path(sys.executable), version=coord_core.__version__)
+    cell = Cell(broker, Column.PRODUCTION, release=this_checkout, parent_folder=folder)
+    found = cell.run(timeout_s=180)
+    assert not found.overlapping
+    assert not found.hung_processes
+    assert outcome.BEAT not in found.ended_processes
+    if broker.fault is not Fault.READONLY:  # Celery ends each worker that gets this error
+        assert not found.ended_processes
+    if len(found.ended_processes) < plan.WORKERS:
+        assert not found.not_ended
+    if broker.fault in COMMON_ROWS:
+        assert not found.not_sent
+        assert not found.due_never_ran
+    if broker.fault in (Fault.NONE, Fault.ALARM):
+        assert not found.due_ran_twice
+    assert len(found.not_sent) < sum(call.at_s > plan.FAULT_AT_S for call in CALLS.values()), "the publisher recovers"
+    if broker.fault is Fault.IDLE:
+        assert not found.ran_twice
+    logs_by_worker = {f"celery@{path.stem}": path.read_text() for path in cell.folder.glob("worker-*.log")}
+    for name in (found.ran_twice | found.copies_left) & KINDS.keys():
+        assert reason_for_copy(name, cell.journal(), logs_by_worker), f"see {name} in {cell.folder}"
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(kombu.VERSION < (5, 7), reason="the settings for production need Celery 5.7")
-@pytest.mark.parametrize("fault", Fault, ids=lambda fault: fault.name.lower())
+@pytest.mark.parametrize("fault", FaultyRedis.rows, ids=lambda fault: fault.name.lower())
 def test_calls_and_workers_survive_with_the_settings_for_production(fault, tmp_path):
-    this_checkout = Release(python=Path(sys.executable), version=coord_core.__version__)
-    cell = Cell(fault, Column.PRODUCTION, release=this_checkout, parent_folder=tmp_path)
-    found = cell.run(timeout_s=200)
-    assert not found.not_ended
-    assert not found.overlapping
-    assert not found.ended_workers
-    if fault in (Fault.NONE, Fault.KILL, Fault.DEPLOY):
-        assert not found.not_sent
-    assert len(found.not_sent) < sum(call.at_s > plan.FAULT_AT_S for call in CALLS.values()), "the publisher recovers"
-    logs_by_worker = {f"celery@{path.stem}": path.read_text() for path in cell.folder.glob("worker-*.log")}
-    for name in found.ran_twice | found.copies_left:
-        assert reason_for_copy(name, cell.journal(), logs_by_worker), f"see {name} in {cell.folder}"
+    check_production_cell(FaultyRedis(fault), tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not RABBITMQ_PROGRAMS, reason="run `python3 -m scripts.engines rabbitmq`")
+@pytest.mark.parametrize("fault", FaultyRabbitMQ.rows, ids=lambda fault: fault.name.lower())
+def test_calls_and_workers_survive_on_rabbitmq_4_with_the_settings_for_production(fault, tmp_path):
+    check_production_cell(FaultyRabbitMQ(fault, programs=Path(RABBITMQ_PROGRAMS)), tmp_path)
 
 
 @pytest.mark.parametrize("reason", [LOST_ACKNOWLEDGEMENT, RESTORED_WHILE_RUNNING])
@@ -151,15 +191,99 @@ def test_calls_are_counted_by_their_state():
     assert outcome.count_states(journal, now_s=1) == {"running": 1, "waiting": 1, "counting down": 1}
 
 
+def test_due_time_runs_twice_or_never():
+    found = evaluate(*tick(0), *tick(2, runs=3), *tick(4, runs=0), *tick(6), beat_stop_s=7)
+    assert (found.due_ran_twice, found.due_never_ran, found.due_skipped) == ({"at 2"}, {"at 4"}, 0)
+
+
+def test_due_time_that_sigterm_may_have_interrupted_need_not_run():
+    assert not evaluate(*tick(0), *tick(2, runs=0), beat_stop_s=2.1).due_never_ran
+
+
+@pytest.mark.parametrize(
+    ("due_times", "beat_stop_s", "skipped"),
+    [([0, 2.1, 4.3], 6.4, 0), ([0, 2, 2, 2, 4], 5, 0), ([0, 2, 10], 11, 3), ([0, 2], 10, 3)],
+    ids=["drift", "retries", "late beat", "dead beat"],
+)
+def test_gaps_between_due_times_count_as_skipped(due_times, beat_stop_s, skipped):
+    entries = [entry for due_s in due_times for entry in tick(due_s)]
+    assert evaluate(*entries, beat_stop_s=beat_stop_s).due_skipped == skipped
+
+
+def test_pending_message_of_a_due_time_that_ran_is_a_copy():
+    assert evaluate(*tick(0), *tick(2, runs=0), pending=["at 0", "at 2"]).copies_left == {"at 0"}
+
+
+def test_beat_is_not_counted_as_a_worker():
+    problems = evaluate(*map(sent, CALLS), ended=["a", "beat"], hung=["b"]).problems()
+    assert (problems["workers ended"], problems["beat ended"], problems["workers hung"]) == ({"a"}, {"beat"}, {"b"})
+
+
+def test_additional_long_runs_fill_all_processes_and_rename_no_call():
+    calls = plan.calls(fills_workers=True)
+    assert calls[: len(CALLS)] == plan.calls()
+    assert sum(call.duration_s > 12 for call in calls) == plan.WORKERS * plan.PROCESSES_PER_WORKER
+
+
+@pytest.mark.parametrize(
+    ("brokers", "faults", "rows"),
+    [
+        ([], ["restart", "alarm"], [("redis", Fault.RESTART), ("rabbitmq4", Fault.ALARM)]),
+        (["rabbitmq4"], ["restart"], [("rabbitmq4", Fault.RESTART)]),
+        (["redis", "rabbitmq4"], ["none", "none"], [("redis", Fault.NONE), ("rabbitmq4", Fault.NONE)]),
+        (["redis"], [], [("redis", fault) for fault in FaultyRedis.rows]),
+    ],
+    ids=["first table", "other table", "both tables", "whole table"],
+)
+def test_options_select_rows(brokers, faults, rows):
+    assert select_rows(brokers, faults) == rows
+
+
+def test_each_fault_has_a_row_and_is_refused_for_another_table():
+    assert {fault for _, fault in select_rows([], [])} == set(Fault)
+    with pytest.raises(ValueError, match="the table for redis has no fault alarm"):
+        select_rows(["redis"], ["alarm"])
+
+
+def test_open_connection_stays_with_its_server_when_the_gateway_gets_another_target():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as old,
+        socket.create_server(("127.0.0.1", 0)) as new,
+        Gateway(old.getsockname()[1]) as gateway,
+        socket.create_connection(gateway.server_address) as client,
+        old.accept()[0] as accepted,
+    ):
+        gateway.target_port = new.getsockname()[1]
+        client.sendall(b"a")
+        assert accepted.recv(1) == b"a"
+        with socket.create_connection(gateway.server_address):
+            new.accept()[0].close()
+
+
+def test_client_notices_a_dropped_connection_only_at_its_next_request():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        Gateway(server.getsockname()[1], idle_s_max=0.01) as gateway,
+        socket.create_connection(gateway.server_address) as client,
+        server.accept()[0] as accepted,
+    ):
+        assert accepted.recv(1) == b""
+        with pytest.raises(BlockingIOError):
+            client.recv(1, socket.MSG_DONTWAIT)
+        client.sendall(b"a")
+        assert client.recv(1) == b""
+
+
 def test_master_name_is_merged_into_the_transport_options_of_the_manual():
-    settings = celery_settings(Column.PRODUCTION, broker_url="sentinel://127.0.0.1")
+    for_broker = {"broker_url": "sentinel://127.0.0.1", "broker_transport_options": {"master_name": "shop"}}
+    settings = celery_settings(Column.PRODUCTION, for_broker=for_broker, manual_section="Redis")
     recommended = production_settings("Redis")["broker_transport_options"]
     assert settings["broker_transport_options"] == {**recommended, "master_name": "shop"}
 
 
 def test_table_shows_only_counts_above_zero():
     found = evaluate(*map(sent, CALLS), *run(FIRST, 3, 4))
-    assert format_table({(Fault.DEPLOY, Column.PLAIN): found}).splitlines() == [
+    assert format_table({(Fault.DEPLOY, Column.PLAIN): found}, labels=COMMON_ROWS).splitlines() == [
         "| fault | plain Celery |",
         "|---|---|",
         "| a deploy | not ended: 59, delay: 3 s |",

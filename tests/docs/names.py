@@ -27,6 +27,7 @@ ELSEWHERE = {
     # faults of a benchmark, whose source has them in capitals
     "master_frozen",
     "master_stopped",
+    "node_killed",
     # names of Docker Compose and New Relic
     "stop_grace_period",
     "error_collector",

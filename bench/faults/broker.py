@@ -1,0 +1,59 @@
+"""The faults, and what a cell needs from its broker."""
+
+from collections.abc import Mapping
+from contextlib import ExitStack
+from enum import Enum, auto
+from pathlib import Path
+from typing import Any, ClassVar, Protocol
+
+QUEUE = "celery"
+
+
+class Fault(Enum):
+    NONE = auto()
+    KILL = auto()
+    DEPLOY = auto()
+    RESTART = auto()
+    FULL = auto()
+    FROZEN = auto()
+    MASTER_STOPPED = auto()
+    MASTER_FROZEN = auto()
+    READONLY = auto()
+    IDLE = auto()
+    ALARM = auto()
+    NODE_KILLED = auto()
+
+
+#: The first rows of each table.  The cell causes these faults itself.
+COMMON_ROWS = {Fault.NONE: "none", Fault.KILL: "a worker is killed", Fault.DEPLOY: "a deploy"}
+
+
+class Broker(Protocol):
+    """The servers for one fault in one cell."""
+
+    #: The value of `--broker`.
+    name: ClassVar[str]
+    title: ClassVar[str]
+    #: The faults of this broker's table, with their labels.
+    rows: ClassVar[Mapping[Fault, str]]
+    fault: Fault
+    #: The heading in production.md of the settings for the last column.
+    manual_section: str
+
+    def start(self, folder: Path, cleanup: ExitStack) -> dict[str, Any]:
+        """Start the servers, and return the settings of Celery that all columns need for them."""
+
+    def prepare(self) -> None:
+        """Make sure that the fault will strike the queue.  The workers are ready, and no call has been sent."""
+
+    def strike(self) -> None:
+        """Cause the fault.  If it is temporary, return when it is over."""
+
+    def has_queued_messages(self) -> bool:
+        """Whether a message waits for a worker."""
+
+    def has_leased_messages(self) -> bool:
+        """Whether the broker has a message that it delivers again only after a timeout."""
+
+    def remaining_names(self) -> set[str]:
+        """Return the calls and due times that still have a message.  The workers have ended, so this may remove the messages."""
