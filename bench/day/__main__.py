@@ -15,17 +15,19 @@ from bench.day.journal import JOURNAL, Journal, Period, Totals, append
 from bench.day.plan import Plan
 from bench.day.report import print_report
 from bench.peers.install import TREE
-from scripts import deps
+from scripts import deps, engines
+from tests.coord_celery import rabbitmq
 from tests.coord_celery.manual import production_settings
 
-_BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ 3"}
+#: The title of each broker, which is also the heading of its settings in production.md.
+_BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ 3", "rabbitmq4": "RabbitMQ 4"}
 _DRAIN_S_MAX = 300
 #: Draining ends if no call has succeeded for this long.  It exceeds the minute after which the cluster replaces a lost turn.
 _STALL_S = 90
 _POLL_INTERVAL_S = 1
 
 
-def run_day(target: Path, *, folder: Path, broker: str, minutes: float, is_production: bool) -> None:
+def run_day(target: Path, *, folder: Path, broker: str, minutes: float, is_production: bool, has_classic_queue: bool) -> None:
     folder.mkdir(parents=True)
     journal_path = folder / JOURNAL
     installed = release.install(target, folder=folder)
@@ -34,11 +36,16 @@ def run_day(target: Path, *, folder: Path, broker: str, minutes: float, is_produ
     settings: dict[str, object] = {}
     if is_production:
         title += ", production"
-        settings = {**production_settings(_BROKERS[broker]), "task_acks_late": True}
+        manual_section = _BROKERS[broker]
+        if has_classic_queue:
+            title += ", classic queue"
+            manual_section = "RabbitMQ 3"
+        settings = {**production_settings(manual_section), "task_acks_late": True}
         _say(f"settings: {settings}")
+    rabbitmq_programs = engines.installed("rabbitmq") if broker == "rabbitmq4" else None
     with ExitStack() as cleanup:
         deployment = Deployment(installed, folder=folder, cleanup=cleanup)
-        deployment.start(broker=broker, settings=settings)
+        deployment.start(broker=broker, rabbitmq_programs=rabbitmq_programs, settings=settings)
         console_url = f"http://{deployment.console_address}/"
         _say(f"the console is at {console_url}; log in with the text of {folder / 'url'}")
 
@@ -110,13 +117,19 @@ def main() -> None:
     parser.add_argument(
         "targets", metavar="TARGET", type=release.parse_target, nargs="*", default=[TREE], help="wheel or checkout (default: this)"
     )
-    parser.add_argument("--broker", choices=_BROKERS, default="redis", help="default: %(default)s")
+    parser.add_argument(
+        "--broker", choices=_BROKERS, default="redis", help="rabbitmq is Debian's, rabbitmq4 conda-forge's (default: %(default)s)"
+    )
     parser.add_argument("--minutes", type=float, default=10, help="how long calls are sent (default: %(default)s)")
     parser.add_argument("--production", action="store_true", help="use the recommended settings and acks_late; kill a worker")
-    parser.add_argument("--install", action="store_true", help="install RabbitMQ with apt, if it is needed and missing")
+    parser.add_argument("--classic-queue", action="store_true", help="on RabbitMQ 4, use the recommended settings for RabbitMQ 3")
+    parser.add_argument("--install", action="store_true", help="install Debian's RabbitMQ with apt, if it is needed and missing")
     options = parser.parse_args()
     if options.minutes <= 0:
         parser.error("--minutes must be more than 0")
+    if options.classic_queue and (options.broker, options.production) != ("rabbitmq4", True):
+        parser.error("--classic-queue needs --broker rabbitmq4 and --production")
+    os.environ.pop(rabbitmq.VARIABLE, None)  # only --broker selects the programs
     if options.install and options.broker == "rabbitmq":
         deps.install({"rabbitmq-server": deps.MORE["rabbitmq-server"]})
 
@@ -125,7 +138,14 @@ def main() -> None:
     for target in options.targets:
         folder = TREE / "build" / "day" / time.strftime("%Y%m%d-%H%M%S")
         try:
-            run_day(target, folder=folder, broker=options.broker, minutes=options.minutes, is_production=options.production)
+            run_day(
+                target,
+                folder=folder,
+                broker=options.broker,
+                minutes=options.minutes,
+                is_production=options.production,
+                has_classic_queue=options.classic_queue,
+            )
         except KeyboardInterrupt:
             sys.exit("interrupted")
         folders.append(folder)

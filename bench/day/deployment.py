@@ -42,9 +42,10 @@ class Deployment:
         self.console_address = self._reserve_address()
         self.cluster_url = ""
 
-    def start(self, *, broker: str, settings: dict[str, object]) -> None:
+    def start(self, *, broker: str, rabbitmq_programs: Path | None, settings: dict[str, object]) -> None:
+        """Without `rabbitmq_programs`, RabbitMQ is Debian's."""
         self._environment["DAY_SETTINGS"] = json.dumps(settings)
-        self._start_broker(broker)
+        self._start_broker(broker, rabbitmq_programs)
         self._cleanup.callback(self._supervisor.kill_all)
         self._start_cluster()
         self._supervisor.start("console", *_COORD, "console", "--listen", self.console_address)
@@ -106,7 +107,7 @@ class Deployment:
             return False
         return bool(json.loads(stored)["status"] == "WAITING")
 
-    def _start_broker(self, broker: str) -> None:
+    def _start_broker(self, broker: str, rabbitmq_programs: Path | None) -> None:
         [address] = self._cleanup.enter_context(Redis(self._folder, ROOT)).servers
         self._environment["DAY_BACKEND"] = f"redis://{address}/1"
         if broker == "redis":
@@ -114,7 +115,7 @@ class Deployment:
             return
         home = self._folder / "rabbitmq"
         home.mkdir()
-        rabbitmq = RabbitMQ(home)
+        rabbitmq = RabbitMQ(home, rabbitmq_programs)
         self._cleanup.callback(rabbitmq.stop, signal.SIGKILL)
         rabbitmq.start()
         self._environment["DAY_BROKER"] = rabbitmq.url
