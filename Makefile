@@ -173,7 +173,7 @@ test-search: setup-more ## search for new bugs: random kills, new examples, new 
 	$(BIN)/python -m tests.simulator --seed $(SEARCH_SEED) --seeds 1000 --minutes 15 $(GO_ON) \
 	$(BIN)/python -m tests.simulator --seed $(SEARCH_SEED) --seeds 1000 --minutes 6 --mix each $(GO_ON) $(RESULT)
 
-test-engines: setup deps-more ## run users' programs on each of ENGINES="postgresql mariadb etcd", and test newer databases
+test-engines: setup deps-more ## run users' programs on each of ENGINES="postgresql mariadb etcd", and test newer databases and RabbitMQ 4
 	for engine in $(ENGINES); do \
 	  TEST_ENGINE=$$engine $(PYTEST) $(PARALLEL) -m 'not slow' -k 'not rabbitmq' $(ON_DATABASE) $(GO_ON) \
 	done; \
@@ -209,7 +209,9 @@ test-bench: setup deps ## run each benchmark briefly, to see that it works
 	$(BIN)/python -m bench.waiting --warm-up 10 --keys 10
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5'
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --production'
+	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --production --broker rabbitmq4'
 	@$(MAKE) --no-print-directory bench-faults OPTIONS='--fault none --jobs 3'
+	@$(MAKE) --no-print-directory bench-faults OPTIONS='--broker rabbitmq4 --fault none --jobs 3'
 
 mutants: setup deps-more ## put known bugs back in and check that the tests find them: BUG=n tries one
 	$(BIN)/python -m tests.mutants $(if $(BUG),--bug $(BUG))
@@ -249,7 +251,7 @@ bench-celery: setup deps ## compare the speed of Celery tasks with celery-single
 bench-day: setup deps ## run an ordinary day of a Celery application; ten minutes for each of TARGETS="old.whl ."
 	$(BIN)/python -m bench.day --install $(OPTIONS) $(TARGETS)
 
-bench-faults: setup deps ## compare Celery with and without coord while Redis or a worker fails; 25 minutes
+bench-faults: setup deps ## compare Celery with and without coord while Redis, RabbitMQ 4 or a worker fails; an hour
 	$(BIN)/python -m bench.faults $(OPTIONS) $(TARGET)
 
 bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; ten minutes
