@@ -10,7 +10,7 @@ from coord_celery.adapter.sending import wrap_send_task
 from coord_celery.bootsteps import CoordStep, CoordThreadsStep
 from coord_celery.events.bootsteps import DispatcherStep, EventsStep, HandlersStep
 from coord_celery.link import AppLink
-from coord_celery.rabbitmq_delays import DebounceWarningStep
+from coord_celery.rabbitmq import DebounceWarningStep, SpareMailboxStep
 from coord_celery.redelivery.bootsteps import LeaseStep, RenewerStep
 from coord_celery.redis_restart import RedisRestartStep
 from coord_celery.reports.activity import ActivityStep
@@ -34,7 +34,8 @@ def init_app(app: Celery) -> Celery:
         app.coord_link = AppLink(app)
         app.coord_renewer = None
         app.steps["worker"].update((CoordStep, CoordThreadsStep, EventsStep, HandlersStep))
-        app.steps["consumer"].update((ActivityStep, DebounceWarningStep, DispatcherStep))
+        app.steps["consumer"].update((ActivityStep, DispatcherStep))
+        app.steps["consumer"].update((DebounceWarningStep, SpareMailboxStep))
         app.steps["consumer"].update((FullRedisStep, LeaseStep, RedisRestartStep, RenewerStep, SafeRedisStep))
         app.events.dispatcher_cls = "coord_celery.events.dispatcher:Dispatcher"
         wrap_send_task(app, callbacks.send_task)

@@ -14,6 +14,7 @@ from kombu import Connection
 
 from tests.coord_celery.beat.beat_processes import Beats
 from tests.coord_celery.command_line import invoke
+from tests.coord_celery.manual import production_settings
 from tests.coord_celery.rabbitmq import RabbitMQCluster
 from tests.support.tiers import more, slow
 from tests.support.waiting import TIMEOUT_S, until
@@ -149,11 +150,35 @@ def test_worker_with_confirm_publish_waits_for_no_confirmation_of_an_event(make_
 
 @pytest.mark.more
 @on_rabbitmq
-def test_programs_keep_confirm_publish_beside_their_events(make_shop):
+def test_worker_with_confirm_publish_goes_on_after_a_reply_during_an_alarm(make_shop, alarm):
+    shop = make_shop(SHOP_SETTINGS=CONFIRMS)
+    worker = shop.start_worker("-c", "1")
+    gate = shop.gate()
+    results = [shop.task("guarded").delay(number, gate) for number in range(2)]
+    shop.run_of(results[0].id)
+    reply_to = {"exchange": "reply.celery.pidbox", "routing_key": "nobody"}
+    command = {"method": "revoke", "arguments": {"task_id": "none"}, "destination": [f"{worker.name}@localhost"]}
+    command |= {"reply_to": reply_to, "ticket": "t"}
+    worker.process.send_signal(signal.SIGSTOP)  # RabbitMQ takes no command during the alarm
+    with shop.app.producer_pool.acquire() as producer:
+        producer.publish(command, exchange=shop.app.control.mailbox.exchange)
+    alarm.raise_alarm()
+    worker.process.send_signal(signal.SIGCONT)
+    until(lambda: "flagged as revoked" in worker.log.read_text(), "the worker replies")
+    shop.open_gate(gate)
+    assert all(result.get(TIMEOUT_S) for result in results)
+
+
+@pytest.mark.more
+@on_rabbitmq
+def test_programs_keep_confirm_publish_beside_their_events_and_commands(make_shop):
     app = make_shop(SHOP_SETTINGS=CONFIRMS).app
     with app.connection_for_write() as connection, app.events.Dispatcher(connection) as events:
         events.send("order-placed")
         assert connection.connection.confirm_publish
+    app.control.revoke("none")
+    with app.producer_pool.acquire() as producer:
+        assert producer.connection.connection.confirm_publish
 
 
 @pytest.mark.more
@@ -206,7 +231,7 @@ def test_only_what_is_missing_is_a_permanent_error(text, is_down):
 
 
 @pytest.fixture
-def three_nodes(tmp_path):
+def three_nodes_of_rabbitmq(tmp_path):
     nodes = RabbitMQCluster(tmp_path / "rabbitmq", 3)
     try:
         nodes.start()
@@ -217,9 +242,9 @@ def three_nodes(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL], ids=lambda signum: signum.name)
-def test_due_times_stay_due_while_the_node_of_their_queue_is_down(three_nodes, make_shop, signum):
+def test_due_times_stay_due_while_the_node_of_their_queue_is_down(three_nodes_of_rabbitmq, make_shop, signum):
     """RabbitMQ 3 confirms messages for such a queue.  After a kill, RabbitMQ 4 does not answer questions about it for a minute."""
-    stays, _, leaves = three_nodes
+    stays, _, leaves = three_nodes_of_rabbitmq
     with Connection(leaves.url) as connection:  # a classic queue lives on the node at which it is declared
         connection.default_channel.queue_declare("away", durable=True, auto_delete=False)
     shop = make_shop(ttl="15", SHOP_SETTINGS=json.dumps({"broker_url": stays.url}))
@@ -244,3 +269,24 @@ def test_due_times_stay_due_while_the_node_of_their_queue_is_down(three_nodes, m
     finally:
         beat.close()
     assert len({headers["coord_due"] for headers in take_all(shop.app, "away")}) == runs_of(shop, "away")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_worker_goes_on_while_the_node_that_it_was_connected_to_is_down(three_nodes_of_rabbitmq, make_shop, pool):
+    """RabbitMQ 4.2 keeps the worker's queue for remote control on that node, and confirms no command."""
+    nodes = three_nodes_of_rabbitmq
+    urls = ";".join(node.url for node in nodes)
+    shop = make_shop(SHOP_SETTINGS=json.dumps(production_settings("RabbitMQ 4") | {"broker_url": urls}))
+    worker = shop.start_worker("-P", pool, "-c", "2")
+    ping = shop.app.control.inspect([f"{worker.name}@localhost"]).ping
+    until(ping, "the worker answers")
+    nodes[0].stop(signal.SIGKILL)
+
+    until(lambda: worker.log.read_text().count("] Connected to amqp") >= 2, "the worker reconnects")
+    later = make_shop(SHOP_SETTINGS=json.dumps({"broker_url": nodes[1].url} | production_settings("RabbitMQ 4")))
+    result = later.app.send_task("tests.coord_celery.shop.follow", (1,), queue=shop.app.conf.task_default_queue)
+    assert result.get(2 * TIMEOUT_S) == ["followed", 1]
+    until(later.app.control.inspect([f"{worker.name}@localhost"]).ping, "the worker answers again", timeout_s=2 * TIMEOUT_S)
+    worker.stop()
+    assert worker.process.returncode == 0

@@ -16,5 +16,5 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     broker_errors.py     which errors of publishing are permanent
     remote_control.py    asks the workers over a connection of the plugin
     quorum_queues.py     how Celery lets RabbitMQ delay messages, and what they cost a worker otherwise
-    rabbitmq_*.py        changes to py-amqp's connections: waiting for the end of an alarm, and events without confirmations
+    rabbitmq_*.py        waiting for the end of an alarm, messages without confirmations, a spare queue for remote control
 """

@@ -26,6 +26,7 @@ OF_WORKERS = (
     "app:_preconf",
     "app:_preconf_set_by_auto",
     "app:_tasks",
+    "app:control.mailbox._producer_pool",
     "app:control_cls",
     "celery._state:default_app",
     "celery.app.task:Task.__trace__",
@@ -83,6 +84,8 @@ OF_RABBITMQ = (
     "amqp.connection:Connection._on_unblocked",
     "amqp.connection:Connection.drain_events",
     "amqp.channel:Channel.basic_publish_confirm",
+    "celery.worker.consumer.consumer:Consumer.restart_count",
+    "kombu.pidbox:Node.Consumer",
     "kombu.connection:Connection.declared_entities",
     "kombu.connection:Connection.qos_semantics_matches_spec",
 )

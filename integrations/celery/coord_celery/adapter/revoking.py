@@ -11,6 +11,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker import control as worker_control
 from celery.worker import state as worker_state
 
+from coord_celery.adapter.rabbitmq_confirms import control_without_confirmations
 from coord_celery.adapter.wrapping import method_of_class
 
 
@@ -20,18 +21,26 @@ class OnRevoke(Protocol):
 
 
 def wrap_sent_commands(app: Celery, on_revoke: OnRevoke) -> None:
-    """Wrap `app.control.revoke`.  Does not read the app's settings, which may not be complete yet."""
+    """Wrap `app.control.revoke`, and send all commands without confirmations.
+
+    Does not read the app's settings, which may not be complete yet.
+    """
     # A spawned pool process must not wrap the class again: its unpickled app already has the wrapper.
     if getattr(app.control_cls, "func", None) is not _new_control:
         app.control_cls = functools.partial(_new_control, app.control_cls, on_revoke)
     if "control" in vars(app):
-        app.control.revoke = functools.partial(_revoke, app.control, on_revoke)
+        _wrap_control(app.control, on_revoke)
 
 
 def _new_control(kind: Any, on_revoke: OnRevoke, app: Celery) -> Any:
     control = symbol_by_name(kind)(app=app)
-    control.revoke = functools.partial(_revoke, control, on_revoke)
+    _wrap_control(control, on_revoke)
     return control
+
+
+def _wrap_control(control: Any, on_revoke: OnRevoke) -> None:
+    control.revoke = functools.partial(_revoke, control, on_revoke)
+    control_without_confirmations(control)
 
 
 def _revoke(control: Any, on_revoke: OnRevoke, task_id: Any, *args: Any, **options: Any) -> Any:

@@ -9,6 +9,7 @@ FORKING_STEPS = (POOL_STEP, "celery.worker.components:Beat")
 
 #: Bootsteps of the consumer, which start again for each new connection to the broker.
 EVENTS_STEP, TASKS_STEP = "celery.worker.consumer.events:Events", "celery.worker.consumer.tasks:Tasks"
+_CONTROL_STEP = "celery.worker.consumer.control:Control"
 
 
 def insert_first(worker: Any, step: Any) -> None:
@@ -22,6 +23,11 @@ def insert_before_pool(worker: Any, step: Any) -> None:
 def enable_events(consumer: Any) -> None:
     """Make the consumer create an event dispatcher."""
     _step_of(consumer, EVENTS_STEP).enabled = True
+
+
+def control_step(consumer: Any) -> Any:
+    """Return the step that receives the commands of remote control."""
+    return _step_of(consumer, _CONTROL_STEP)
 
 
 def _step_of(parent: Any, name: str) -> Any:

@@ -11,7 +11,7 @@ from typing import Any
 from celery.events import dispatcher, event
 from celery.utils.time import utcoffset
 
-from coord_celery.adapter.rabbitmq_events import is_dispatcher_of_worker, turn_off_confirmations
+from coord_celery.adapter.rabbitmq_confirms import is_dispatcher_of_worker, turn_off_confirmations
 from coord_celery.events.recorder import Recorder
 from coord_celery.events.records import TaskDelivery, unregistered_name
 

@@ -1,8 +1,4 @@
-"""The bootstep that warns if the messages of debounced calls can stop a worker on RabbitMQ.
-
-Each debounced call is a message with an ETA.  Unless RabbitMQ delays it, the worker keeps it.  If that uses up the worker's
-prefetch limit, a few calls are enough to stop an idle worker until they are due.
-"""
+"""The bootsteps that only RabbitMQ needs: a warning about debounced calls, and a spare queue for remote control."""
 
 import logging
 from typing import Any
@@ -10,7 +6,9 @@ from typing import Any
 from celery import Task, bootsteps
 
 from coord_celery.adapter.quorum_queues import configured_queue, has_fixed_prefetch_limit, uses_quorum_queues
-from coord_celery.adapter.steps import TASKS_STEP
+from coord_celery.adapter.rabbitmq_mailbox import allow_spare_queue
+from coord_celery.adapter.steps import TASKS_STEP, control_step
+from coord_celery.connections import driver_of
 from coord_celery.setting_names import real_name
 
 logger = logging.getLogger("coord.celery")
@@ -26,8 +24,23 @@ _CURE = {
 _NAMES_MAX = 3
 
 
+class SpareMailboxStep(bootsteps.Step):  # type: ignore[misc]
+    """See `adapter/rabbitmq_mailbox.py`."""
+
+    label = "Coord spare mailbox"
+
+    def include(self, consumer: Any) -> bool:
+        if driver_of(consumer.conninfo) == "amqp":
+            allow_spare_queue(control_step(consumer), consumer)
+        return False  # there is nothing to start
+
+
 class DebounceWarningStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Checks only the worker's first connection."""
+    """Warns once if the messages of debounced calls can stop the worker.
+
+    Each debounced call is a message with an ETA.  Unless RabbitMQ delays it, the worker keeps it.  If that uses up the worker's
+    prefetch limit, a few calls are enough to stop an idle worker until they are due.
+    """
 
     label = "Coord debounce warning"
     requires = (TASKS_STEP,)
