@@ -91,6 +91,11 @@ def test_deduplicated_publish_respects_kombus_key_prefix_priority_and_queue_expi
     assert (0 < database.ttl(stored) <= 60) is knows_expiry
 
 
+def test_key_prefix_none_means_no_prefix(start_beat, database):
+    send(start_beat(global_keyprefix=None))
+    assert {key.partition(".")[0] for key in database.keys("*")} == {"tasks", "_coord"}
+
+
 def test_message_to_a_fanout_exchange_is_deduplicated_too(start_beat, database):
     beat, everybody = start_beat(), Exchange("everybody", type="fanout")
     with database.pubsub(ignore_subscribe_messages=True) as channel:

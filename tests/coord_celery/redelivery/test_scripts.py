@@ -9,6 +9,7 @@ from queue import Empty
 from types import SimpleNamespace
 
 import pytest
+import redis
 from coord_celery.adapter import redis_fetching, redis_full
 from coord_celery.adapter.pools import Pool
 from coord_celery.adapter.redis_faults import has_redis_failed_task, keep_usable_when_closed
@@ -72,7 +73,7 @@ def new_worker(broker, monkeypatch):
     monkeypatch.setattr(redis_full, "_refused_s", -math.inf)
     broker.client.config_set("hz", 500)  # so that short waits are short
     with ExitStack() as stack:
-        yield lambda: Worker(stack.enter_context(Connection(broker.url)))
+        yield lambda **options: Worker(stack.enter_context(Connection(broker.url, transport_options=options)))
 
 
 @pytest.fixture
@@ -156,6 +157,30 @@ def test_message_of_a_cancelled_queue_goes_back_and_leaves_the_lease(new_worker,
     worker.read()
     assert broker.client.llen("a") == 1
     assert broker.client.keys("unacked*") == []
+
+
+def test_key_prefix_none_means_no_prefix(new_worker, broker):
+    worker = new_worker(global_keyprefix=None)
+    worker.publish(1)
+    worker.poll()
+    worker.messages[0].requeue()
+    assert broker.client.llen("a") == 1
+    assert redis_full.unused_key(worker.channel) == "unacked.coord.unused"
+
+
+@pytest.mark.parametrize(
+    ("error", "is_full"),
+    [
+        (redis.OutOfMemoryError("command not allowed under OOM prevention."), True),
+        (redis.OutOfMemoryError("any other text"), True),
+        (redis.ResponseError("Error running script: @user_script:1: -OOM command not allowed under OOM prevention."), True),
+        (OperationalError("command not allowed under OOM prevention."), True),
+        (redis.ResponseError("command not allowed in a transaction"), False),
+        (ValueError("command not allowed under OOM prevention."), False),
+    ],
+)
+def test_full_redis_is_recognised_by_other_texts(error, is_full):
+    assert redis_full.is_full(error) is is_full
 
 
 def test_redis_that_was_just_full_counts_as_the_cause_of_a_refused_publish(new_worker, broker, monkeypatch):

@@ -31,6 +31,7 @@ from kombu.utils import json
 from coord_celery.adapter.redis_full import PROBE_SCRIPT, is_full, tolerate_full, unused_key, warn_full
 from coord_celery.adapter.redis_leases import Lease
 from coord_celery.adapter.redis_scripts import MessageScripts, Taken
+from coord_celery.adapter.redis_unacked import key_prefix
 
 _loads: Any = json.loads
 
@@ -194,7 +195,5 @@ class SafeFetcher:
         """Return the keys of these queues, those without a priority first."""
         channel = self._channel
         return [
-            channel.global_keyprefix + channel._q_for_pri(queue, priority)
-            for priority in channel.priority_steps
-            for queue in queues
+            key_prefix(channel) + channel._q_for_pri(queue, priority) for priority in channel.priority_steps for queue in queues
         ]

@@ -13,6 +13,8 @@ from typing import Any
 
 from celery.worker.state import maybe_shutdown
 
+from coord_celery.adapter.redis_unacked import key_prefix
+
 logger = logging.getLogger("coord.celery")
 
 #: A refusal is logged only if there was none for this many seconds.
@@ -24,13 +26,19 @@ _POLL_INTERVAL_S = 0.25
 #: Tests whether Redis has room, and supports scripts and LMOVE.  It changes nothing.  KEYS: a list.
 PROBE_SCRIPT = "redis.call('LMOVE', KEYS[1], KEYS[1], 'RIGHT', 'RIGHT')"
 
+#: The texts of Redis, and of Google's Memorystore when its machine is short of memory.
+_REFUSALS = ("command not allowed when used memory", "command not allowed under OOM prevention")
+
 _refused_s = -math.inf
 
 
 def is_full(error: object) -> bool:
     """Return whether Redis has refused a command for lack of memory.  The error's class differs for scripts and transactions."""
-    is_from_redis = type(error).__module__ in ("redis.exceptions", "kombu.exceptions")
-    return is_from_redis and "command not allowed when used memory" in str(error)
+    if type(error).__module__ not in ("redis.exceptions", "kombu.exceptions"):
+        return False
+    if type(error).__name__ == "OutOfMemoryError":
+        return True
+    return any(text in str(error) for text in _REFUSALS)
 
 
 def errors_of_full_redis() -> tuple[type[Exception], ...]:
@@ -83,4 +91,4 @@ def refuses_writes(channel: Any) -> bool:
 
 
 def unused_key(channel: Any) -> str:
-    return f"{channel.global_keyprefix}{channel.unacked_key}.coord.unused"
+    return f"{key_prefix(channel)}{channel.unacked_key}.coord.unused"

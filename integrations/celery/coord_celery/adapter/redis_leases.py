@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
-from coord_celery.adapter.redis_unacked import keys_of_queues, keys_of_tables, mark_redelivered, unprefixed_client
+from coord_celery.adapter.redis_unacked import key_prefix, keys_of_queues, keys_of_tables, mark_redelivered, unprefixed_client
 
 #: A script handles at most this many messages.  A batch also ends with the message that brings it to this many bytes.
 BATCH_MESSAGES_MAX = 1_000
@@ -228,7 +228,7 @@ class LeaseStore:
         #: The error for a command that Redis has received and refused.
         self.ResponseError: type[Exception] = channel.ResponseError
         self._channel = channel
-        self._prefix: str = channel.global_keyprefix or ""
+        self._prefix = key_prefix(channel)
         self._client = unprefixed_client(channel)
         sources = _ADD, _RENEW, _REFRESH, _PRUNE, _MOVE, _READ, _RESTORE
         self._scripts = {source: self._client.register_script(PRELUDE + source) for source in sources}

@@ -16,7 +16,7 @@ from kombu.transport import virtual
 
 from coord_celery.adapter.redis_full import tolerate_full
 from coord_celery.adapter.redis_leases import PRELUDE, Lease, keys_of_prelude, next_place
-from coord_celery.adapter.redis_unacked import keys_of_queues, keys_of_tables, mark_redelivered, unprefixed_client
+from coord_celery.adapter.redis_unacked import key_prefix, keys_of_queues, keys_of_tables, mark_redelivered, unprefixed_client
 
 #: Replaces `PRELUDE` in a worker without `coord_redeliver_after`.
 _PRELUDE_WITHOUT_LEASE = """
@@ -129,7 +129,7 @@ class MessageScripts:
 
     def _requeue(self, tag: str | bytes, client: Any = None, leftmost: bool = False) -> None:
         channel = self._channel
-        stored = self._client.hget(channel.global_keyprefix + channel.unacked_key, tag)
+        stored = self._client.hget(key_prefix(channel) + channel.unacked_key, tag)
         if stored is None:
             self._client.execute_command(*self._command(_FORGET, [], tag))
             return

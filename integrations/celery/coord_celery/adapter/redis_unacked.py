@@ -20,15 +20,20 @@ def unprefixed_client(channel: Any) -> Any:
     return redis.Redis(connection_pool=channel.pool)
 
 
+def key_prefix(channel: Any) -> str:
+    """Return the channel's `global_keyprefix`.  For kombu, None means no prefix."""
+    return channel.global_keyprefix or ""
+
+
 def keys_of_tables(channel: Any) -> list[str]:
     """Return the keys of the hash with the messages, and of the sorted set with the times of their deliveries."""
-    prefix = channel.global_keyprefix or ""
+    prefix = key_prefix(channel)
     return [prefix + channel.unacked_key, prefix + channel.unacked_index_key]
 
 
 def keys_of_queues(channel: Any, queues: Iterable[str], payload: dict[str, Any]) -> list[str]:
     """Return the keys of the lists in which these queues keep a message with this priority."""
-    prefix = channel.global_keyprefix or ""
+    prefix = key_prefix(channel)
     priority = channel._get_message_priority(payload)
     return [prefix + channel._q_for_pri(queue, priority) for queue in queues if queue]
 

@@ -63,6 +63,7 @@ OF_BEATS_WITH_REDIS = (
     "kombu.transport.redis:Channel._put",
     "kombu.transport.redis:Channel._put_fanout",
     "kombu.transport.redis:Channel.conn_or_acquire",
+    "kombu.transport.redis:Channel.global_keyprefix",
     "kombu.transport.redis:Channel.pool",
 )
 #: A worker needs these if its broker is Redis.  `redis_fetching.py` checks its own, which only `coord_safe_redis` needs.
@@ -94,7 +95,6 @@ OF_REDELIVERY = (
     "celery.worker.request:Request._apply_result",
     "kombu.transport.redis:Channel._get_message_priority",
     "kombu.transport.redis:Channel._q_for_pri",
-    "kombu.transport.redis:Channel.global_keyprefix",
     "kombu.transport.redis:Channel.keyprefix_queue",
     "kombu.transport.redis:Channel.sep",
     "kombu.transport.redis:Channel.unacked_index_key",

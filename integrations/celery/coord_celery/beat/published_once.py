@@ -16,6 +16,7 @@ import logging
 from typing import Any
 from uuid import uuid4
 
+from coord_celery.adapter.redis_unacked import key_prefix
 from coord_celery.adapter.redis_writing import write_messages_with
 from coord_celery.messages import DUE_HEADER
 from coord_core import errors
@@ -120,6 +121,6 @@ class PublishedOnce:
 
 def _run_script(channel: Any, script: str, keys: list[str], arguments: list[Any]) -> Any:
     # Kombu adds its prefix only to the first key.
-    keys = [keys[0], *(f"{channel.global_keyprefix}{key}" for key in keys[1:])]
+    keys = [keys[0], *(key_prefix(channel) + key for key in keys[1:])]
     with channel.conn_or_acquire() as client:
         return client.register_script(script)(keys=keys, args=arguments)
