@@ -35,7 +35,7 @@ from typing import Any
 
 from celery import Task
 
-from coord_celery.adapter.redis_unacked import acknowledge_tag
+from coord_celery.adapter.redis_faults import acknowledge_tag
 from coord_celery.messages import (
     ATTEMPT_HEADER,
     FORMER_HEADER,

@@ -1,17 +1,18 @@
-"""Keeps a worker running if Redis restarts or stalls.  This needs no setting and no scripts.
+"""Keeps a worker running if Redis restarts, stalls or drops a connection.  This needs no setting and no scripts.
 
 - Celery 5.7 closes a lost connection twice.  The second time, kombu 5.7 still tries to give the worker's messages back to Redis,
   and the error would end the worker.
 - A task that outlasts the connection uses the closed channel.  Its acknowledgement would end the worker, and its requeue would
   delete the message if that has a named exchange.
-- An acknowledgement or a requeue that times out would be lost, and use up a part of the prefetch limit.
+- An acknowledgement or a requeue would be lost if it times out, if a gateway has dropped its idle connection, or if that leads to a
+  former primary.  The message would also use up a part of the prefetch limit.
 """
 
 from typing import Any
 
 from celery import bootsteps
 
-from coord_celery.adapter.redis_faults import keep_usable_when_closed, restore_only_when_open, retry_after_timeouts
+from coord_celery.adapter.redis_faults import keep_usable_when_closed, restore_only_when_open, retry_on_new_connections
 from coord_celery.adapter.steps import TASKS_STEP
 
 
@@ -27,7 +28,7 @@ class RedisRestartStep(bootsteps.StartStopStep):  # type: ignore[misc]
         channel = consumer.task_consumer.channel
         restore_only_when_open(channel)
         keep_usable_when_closed(channel)
-        retry_after_timeouts(channel)
+        retry_on_new_connections(channel)
 
     def stop(self, consumer: Any) -> None:
         """Does nothing: the channel ends with its connection."""

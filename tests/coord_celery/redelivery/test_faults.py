@@ -232,7 +232,7 @@ def test_guarded_tasks_run_once_if_kombu_restores_them_while_they_run(make_shop,
 @pytest.mark.slow
 @pytest.mark.parametrize("is_safe", sorted({False, HAS_SAFE_REDIS}))
 @pytest.mark.parametrize(("task", "runs"), [("late", 1), ("requeued", 2)])
-@pytest.mark.parametrize(("until_logged", "visibility_s"), [("has timed out", 3600), ("Couldn't", 40)])
+@pytest.mark.parametrize(("until_logged", "visibility_s"), [("has failed, trying again", 3600), ("Couldn't", 40)])
 def test_worker_continues_after_redis_was_frozen_for_longer_than_its_timeout(
     make_shop, broker, is_safe, task, runs, until_logged, visibility_s
 ):
@@ -250,5 +250,5 @@ def test_worker_continues_after_redis_was_frozen_for_longer_than_its_timeout(
     send(shop, "late", "next")
     wait_for(shop, "end", "next")
     until(lambda: names(shop, "end").count("first") == runs, "a requeued task runs again", timeout_s=150)
-    if until_logged == "has timed out":
+    if until_logged == "has failed, trying again":
         broker.wait_empty()

@@ -1,4 +1,4 @@
-"""Lets a worker acknowledge and requeue its messages although Redis restarts, stalls or is full."""
+"""Lets a worker acknowledge and requeue its messages although Redis restarts, stalls, fails over or is full."""
 
 import logging
 import sys
@@ -16,7 +16,7 @@ from coord_celery.adapter.redis_unacked import is_redis
 
 logger = logging.getLogger("coord.celery")
 
-#: How often an acknowledgement or a requeue is tried if it times out.
+#: How often an acknowledgement or a requeue is tried if its connection fails.
 _ATTEMPTS_MAX = 3
 
 
@@ -56,25 +56,51 @@ def keep_usable_when_closed(channel: Any) -> None:
     channel.typeof = typeof
 
 
-def retry_after_timeouts(channel: Any) -> None:
-    """Repeat an acknowledgement or a rejection that times out.  Celery would only log it."""
+def retry_on_new_connections(channel: Any) -> None:
+    """Repeat an acknowledgement or a rejection whose connection fails.  Celery would only log the error, or end the worker."""
     qos = channel.qos
-    qos.ack = partial(_settle, qos, qos.ack)
-    qos.reject = partial(_settle, qos, qos.reject)
+    qos.ack = partial(_settle, channel, qos.ack)
+    qos.reject = partial(_settle, channel, qos.reject)
 
 
-def _settle(qos: Any, ack_or_reject: Callable[..., None], delivery_tag: str, *args: Any, **options: Any) -> None:
+def acknowledge_tag(channel: Any, delivery_tag: str) -> None:
+    """Acknowledge a message that any worker may have received.  Does nothing unless the channel is one of Redis."""
+    if is_redis(channel):
+        _retry(channel, delivery_tag, lambda: channel.qos._remove_from_indices(delivery_tag).execute())
+
+
+def _settle(channel: Any, ack_or_reject: Callable[..., None], delivery_tag: str, *args: Any, **options: Any) -> None:
+    import redis
+
+    try:
+        _retry(channel, delivery_tag, partial(ack_or_reject, delivery_tag, *args, **options))
+    except redis.TimeoutError:
+        _abandon(channel.qos, delivery_tag)
+        raise
+
+
+def _retry(channel: Any, delivery_tag: str, command: Callable[[], None]) -> None:
+    """Run the command, and repeat it on a new connection if the old one was dropped, is silent, or leads to a former primary."""
     import redis
 
     for attempt in range(1, _ATTEMPTS_MAX + 1):
         try:
-            ack_or_reject(delivery_tag, *args, **options)
+            command()
             return
-        except redis.TimeoutError:
-            if attempt == _ATTEMPTS_MAX:
-                _abandon(qos, delivery_tag)
+        except redis.RedisError as error:
+            if _is_read_only(error):
+                channel.coord_was_read_only = True
+            elif not isinstance(error, redis.ConnectionError | redis.TimeoutError):
                 raise
-            logger.warning("the acknowledgement or requeue of the message %s has timed out, trying again", delivery_tag)
+            if attempt == _ATTEMPTS_MAX:
+                raise
+            logger.warning("the acknowledgement or requeue of the message %r has failed, trying again: %s", delivery_tag, error)
+            channel.pool.disconnect(inuse_connections=False)
+
+
+def _is_read_only(error: object) -> bool:
+    """Return whether a replica has refused a write.  The error's class differs for scripts in Redis 6."""
+    return type(error).__module__ in ("redis.exceptions", "kombu.exceptions") and "against a read only" in str(error)
 
 
 def _abandon(qos: Any, delivery_tag: str) -> None:
@@ -93,14 +119,14 @@ def may_be_error_of_broker(error: object) -> bool:
     """Return whether a task that fails with this error may have been unable to write to the broker."""
     if isinstance(error, Reject):  # `retry` raises it if it cannot publish
         error = error.reason
-    if isinstance(error, OperationalError) or is_full(error):
+    if isinstance(error, OperationalError) or is_full(error) or _is_read_only(error):
         return True
     redis = sys.modules.get("redis")  # a result backend raises its errors; with another broker, it may not be installed
     return redis is not None and isinstance(error, redis.ConnectionError | redis.TimeoutError)
 
 
 def has_redis_failed_task(message: Any, error: BaseException) -> bool:
-    """Return whether the message's own Redis has made its task fail, because it is full or was unreachable.
+    """Return whether the message's own Redis has made its task fail, because it is full, was unreachable or has failed over.
 
     Without the plugin, the acknowledgement fails then, too.  So the task runs again, and its retry or its next step is not lost.
     """
@@ -112,6 +138,15 @@ def has_redis_failed_task(message: Any, error: BaseException) -> bool:
     if channel.closed or was_full_recently():
         return True
     try:
+        if _is_read_only(error):
+            return _was_read_only(channel)
         return refuses_writes(channel)
     except channel.connection_errors:
         return True
+
+
+def _was_read_only(channel: Any) -> bool:
+    """Return whether a connection of this channel has led to a replica, now or earlier."""
+    with suppress(channel.ResponseError):
+        acknowledge_tag(channel, "")  # changes nothing, but a replica refuses it
+    return hasattr(channel, "coord_was_read_only")

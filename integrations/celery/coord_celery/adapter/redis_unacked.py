@@ -41,9 +41,3 @@ def keys_of_queues(channel: Any, queues: Iterable[str], payload: dict[str, Any])
 def mark_redelivered(payload: dict[str, Any]) -> None:
     payload["headers"] = {**(payload.get("headers") or {}), "redelivered": True}
     payload["properties"]["delivery_info"]["redelivered"] = True
-
-
-def acknowledge_tag(channel: Any, delivery_tag: str) -> None:
-    """Acknowledge a message that any worker may have received.  Does nothing unless the channel is one of Redis."""
-    if is_redis(channel):
-        channel.qos._remove_from_indices(delivery_tag).execute()

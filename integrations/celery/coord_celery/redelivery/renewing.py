@@ -146,6 +146,7 @@ class Renewer:
             except Exception as error:  # noqa: BLE001 - the thread must outlive each error
                 self._renewals.record_lapse()  # acknowledgements may fail, too, long before Celery notices
                 self._restorer.on_unreachable()
+                store.disconnect()  # after a failover, only a new connection reaches the primary
                 if is_full(error):
                     warn_full()
                 else:
