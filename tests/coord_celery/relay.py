@@ -20,11 +20,21 @@ class Relay:
             self._family, self._target = socket.AF_INET, (target.hostname, target.port)
             self.url = broker_url.replace(f":{target.port}", f":{port}")
         self._is_open = True
+        #: The faults of single connections, by their sockets.
+        self._faults = {}
         threading.Thread(target=self._accept, daemon=True).start()
 
     def url_of(self, user):
         """Return the URL with this "name:password"."""
         return self.url.replace("guest:guest@", "").replace("://", f"://{user}@", 1)
+
+    def drop_connections(self, fault):
+        """Give this fault only to the connections that are open now, as a gateway does that has forgotten them."""
+        self._faults.update(dict.fromkeys(list(self._faults), fault))
+
+    def redirect(self, port):
+        """Forward new connections to this port.  Open ones stay where they are."""
+        self._target = (self._target[0], port)
 
     def close(self):
         self._is_open = False
@@ -39,11 +49,13 @@ class Relay:
 
     def _forward(self, near):
         with near, socket.socket(self._family) as far, suppress(OSError):
+            self._faults[near] = None
             far.connect(self._target)
             while self._is_open:
                 for source in select.select([near, far], [], [], 0.2)[0]:
                     data = source.recv(65_536)
-                    if not data or self.fault == "closed":
+                    fault = self._faults[near] or self.fault
+                    if not data or fault == "closed":
                         return
-                    if self.fault != "silent":
+                    if fault != "silent":
                         (far if source is near else near).sendall(data)

@@ -57,6 +57,7 @@ METHODS_OF_5_7 = {
     "Channel._lookup": "(self, exchange, routing_key, default=None)",
     "QoS.append": "(self, message, delivery_tag)",
     "QoS.restore_by_tag": "(self, tag, client=None, leftmost=False)",
+    "MultiChannelPoller._register": "(self, channel, client, type)",
     "MultiChannelPoller.maybe_restore_messages": "(self)",
     "Transport._deliver": "(self, message, queue)",
 }
@@ -187,7 +188,7 @@ def test_each_private_name_that_the_adapter_uses_is_checked():
     listed = {part for name in (*LISTED, *METHODS_OF_5_7) for part in re.split(r"[.:]", name)}
     # Other tests of this file check the first three kinds.  Celery has the fourth only from 5.7 on, and the last is Python's.
     others = r"_orig_.*|_decorated|_restore_messages_tref|_dump_pydantic_arguments|_replace"
-    unlisted = foreign_private_names(ADAPTER) - listed - set(redis_fetching._REQUIRED_ATTRIBUTES)
+    unlisted = foreign_private_names(ADAPTER) - listed - {*redis_fetching._REQUIRED_ATTRIBUTES, *redis_fetching._REQUIRED_OF_POLLER}
     assert [name for name in unlisted if not re.fullmatch(others, name)] == []
 
 

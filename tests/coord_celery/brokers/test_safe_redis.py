@@ -103,6 +103,35 @@ def test_worker_receives_tasks_after_mingle(app):
         assert receive((connection, received), 1) == [sent.id]
 
 
+def test_polling_interval_adds_no_pause(app, monkeypatch):
+    """Workers with gevent and eventlet call `drain_events`, which sleeps after each response without a message."""
+    pauses, received = [], []
+    monkeypatch.setattr("kombu.transport.virtual.base.sleep", pauses.append)
+    app.conf.broker_transport_options["polling_interval"] = 3600
+    with app.connection_for_read() as connection:
+        consumer = app.amqp.TaskConsumer(connection.default_channel, on_message=received.append)
+        SafeFetcher(connection.default_channel, HELD_PART).install(consumer.queues)
+        consumer.consume()
+        connection.transport.cycle.on_poll_start()  # the worker requests a message
+        assert connection.transport.cycle.poller.poll(60), "Redis responds that it has none"
+        sent = app.send_task("task")
+        assert receive((connection, received), 1) == [sent.id]
+    assert pauses == []
+
+
+def test_worker_does_not_wait_for_the_polling_interval_after_mingle(app):
+    """The interval is also the timeout of the last BRPOP of "mingle"."""
+    app.conf.broker_transport_options["polling_interval"] = 3600
+    sent, received = app.send_task("task"), []
+    with app.connection_for_read() as connection:
+        app.control.inspect(timeout=0.1, connection=connection).ping()
+        assert connection.default_channel._in_poll
+        consumer = app.amqp.TaskConsumer(connection.default_channel, on_message=received.append)
+        SafeFetcher(connection.default_channel, HELD_PART).install(consumer.queues)
+        consumer.consume()
+        assert receive((connection, received), 1) == [sent.id]
+
+
 def test_too_old_kombu_release_is_refused_with_a_hint(app, monkeypatch):
     monkeypatch.setattr(kombu, "VERSION", kombu.VERSION._replace(major=5, minor=6))
     with app.connection_for_read() as connection, pytest.raises(ImproperlyConfigured, match=r"needs kombu 5\.7 .* update kombu"):

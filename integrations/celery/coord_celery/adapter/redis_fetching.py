@@ -10,6 +10,9 @@ in the same list.  So for `RECENT_S` after a message, the worker waits for that 
 
 BRPOP wakes one worker for each message.  BLMOVE wakes all that wait for the queue, and each gets a copy of the message.
 
+While the worker has no room for a message, the connection is idle, and Redis or a gateway may drop it.  Its error would make Celery
+reconnect, and kombu would then restore the messages of running tasks.  So an idle connection must answer a PING, or it is replaced.
+
 A timer of kombu's event loop restores the messages of killed workers.  Workers with gevent and eventlet have no such loop, and
 restore nothing while they are idle.  So this module does it for them.
 
@@ -19,6 +22,7 @@ uses more private names, and checks that they are there.
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import Enum, auto
 from queue import Empty
 from time import monotonic, time
@@ -41,6 +45,8 @@ _REQUIRED_ATTRIBUTES = (
     *("active_queues", "conn_or_acquire", "global_keyprefix", "handlers", "priority_steps", "unacked_index_key", "unacked_key"),
     *("_get_message_priority", "_lookup"),
 )
+#: The same for kombu's poller.
+_REQUIRED_OF_POLLER = ("_fd_to_chan", "_register", "poller")
 
 #: How long an idle worker waits for one of its queues, in seconds.
 WAIT_S = 0.25
@@ -48,6 +54,10 @@ WAIT_S = 0.25
 RECENT_S = 2.0
 #: Redis can round 0.001 down to 0, which means for ever.  A quiet Redis ends waits only `hz` times a second, by default 10.
 WAIT_S_MIN = 0.002
+#: The connection counts as idle this many seconds after its last command.
+IDLE_S = 1.0
+#: A gateway may not respond at all on a connection that it has dropped.
+PING_TIMEOUT_S = 1.0
 
 
 class _Command(Enum):
@@ -84,7 +94,10 @@ class SafeFetcher:
                 f"coord_safe_redis needs kombu 5.7 or newer, and this is {kombu.__version__}; "
                 "update kombu and Celery, or remove the setting"
             )
-        if missing := [name for name in _REQUIRED_ATTRIBUTES if not hasattr(self._channel, name)]:
+        transport = self._channel.connection
+        missing = [name for name in _REQUIRED_ATTRIBUTES if not hasattr(self._channel, name)]
+        missing += [name for name in _REQUIRED_OF_POLLER if not hasattr(transport.cycle, name)]
+        if missing:
             raise ImproperlyConfigured(
                 f"coord_safe_redis does not work with kombu {kombu.__version__}, which has no {', '.join(missing)}; "
                 "use kombu 5.7, or remove the setting"
@@ -99,6 +112,10 @@ class SafeFetcher:
         self._scripts.install()
         self._channel._brpop_start = self.ask
         self._channel._brpop_read = self._channel.handlers["BRPOP"] = self.read
+        if transport.polling_interval:
+            transport.polling_interval = None  # with gevent and eventlet, kombu would sleep after each response without a message
+            if self._channel._in_poll:  # the last BRPOP of Celery's "mingle" step waits for that long, too
+                self._disconnect()
 
     def ask(self, timeout: float | None = None) -> None:
         """Send the command that takes a message, or the one that waits for one."""
@@ -107,6 +124,9 @@ class SafeFetcher:
         if not queues:
             return
         self._restore_lost_messages()
+        if self._is_idle() and not self._answers_ping():
+            self._disconnect()
+            channel.connection.cycle._register(channel, channel.client, "BRPOP")  # connects
         self._sent, self._next = self._next, _Command.TAKE
         self._sent_at = time()
         channel._in_poll, channel._brpop_sent_at = channel.client.connection, monotonic()
@@ -126,6 +146,9 @@ class SafeFetcher:
         # This is the response to a plain BRPOP, which Celery's "mingle" step sent before `install` was called.
         if not self._queues:
             return bool(type(channel)._brpop_read(channel, **options))
+        if not channel._in_poll:  # no response is due, so Redis has closed the idle connection
+            self._disconnect()
+            raise Empty
         try:
             response = self._read_response(options)
             if self._sent is not _Command.TAKE:
@@ -138,6 +161,30 @@ class SafeFetcher:
         finally:
             channel._in_poll = None
             channel._flush_brpop_reauth()
+
+    def _is_idle(self) -> bool:
+        sent_s = self._channel._brpop_sent_at
+        return sent_s is not None and monotonic() - sent_s >= IDLE_S
+
+    def _answers_ping(self) -> bool:
+        """A former primary answers, too.  Its READONLY has to end the worker, because the result backend never reconnects."""
+        connection = self._channel.client.connection
+        with suppress(*self._channel.connection_errors):
+            connection.send_command("PING", check_health=False)
+            if connection.can_read(timeout=PING_TIMEOUT_S):
+                connection.read_response()
+                return True
+        return False
+
+    def _disconnect(self) -> None:
+        """Close the connection, and stop polling its socket.  Kombu does the latter only in its event loop."""
+        channel, cycle = self._channel, self._channel.connection.cycle
+        channel.client.connection.disconnect()
+        for fileno, owner in list(cycle._fd_to_chan.items()):
+            if owner == (channel, "BRPOP"):
+                del cycle._fd_to_chan[fileno]
+                with suppress(OSError):  # epoll forgets a closed socket by itself
+                    cycle.poller.unregister(fileno)
 
     def _wait_command(self, keys: Sequence[str]) -> list[Any]:
         idle_s = monotonic() - self._recent_s
