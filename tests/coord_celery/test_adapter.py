@@ -55,6 +55,7 @@ METHODS_OF_5_7 = {
     "Channel._brpop_start": "(self, timeout=None)",
     "Channel._flush_brpop_reauth": "(self)",
     "Channel._lookup": "(self, exchange, routing_key, default=None)",
+    "Channel._on_connection_disconnect": "(self, connection)",
     "QoS.append": "(self, message, delivery_tag)",
     "QoS.restore_by_tag": "(self, tag, client=None, leftmost=False)",
     "MultiChannelPoller._register": "(self, channel, client, type)",

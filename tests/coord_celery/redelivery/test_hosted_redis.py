@@ -115,6 +115,15 @@ def test_idle_connection_that_redis_closes_just_before_the_next_request_raises_n
 
 
 @needs_safe_redis
+def test_full_worker_stops_polling_a_connection_that_redis_has_closed(hosted, channel, full_worker):
+    """With eventlet, the closed socket would end the worker."""
+    channel.basic_qos(prefetch_count=1)
+    hosted.break_connections("killed")
+    channel.connection.client.drain_events(timeout=60)
+    assert not channel.connection.cycle.fds
+
+
+@needs_safe_redis
 def test_worker_that_was_busy_during_a_failover_still_gets_readonly(hosted, channel, full_worker, monkeypatch):
     """That ends the worker.  Otherwise its result backend would stay on the former primary, and store no result any more."""
     monkeypatch.setattr(redis_fetching, "PING_TIMEOUT_S", 60)
@@ -188,6 +197,9 @@ def test_task_whose_result_the_former_primary_refuses_is_requeued(hosted, channe
     if has_acknowledged_another:
         another.ack()
     assert has_redis_failed_task(message, error)
+
+    message.requeue()
+    assert not has_redis_failed_task(channel.basic_get("q"), error), "a backend that stays on the replica causes no loop"
 
 
 # --- The plugin's own connections -------------------------------------------------------------------------------------------------

@@ -89,7 +89,7 @@ def _retry(channel: Any, delivery_tag: str, command: Callable[[], None]) -> None
             return
         except redis.RedisError as error:
             if _is_read_only(error):
-                channel.coord_was_read_only = True
+                _record_failover(channel)
             elif not isinstance(error, redis.ConnectionError | redis.TimeoutError):
                 raise
             if attempt == _ATTEMPTS_MAX:
@@ -101,6 +101,12 @@ def _retry(channel: Any, delivery_tag: str, command: Callable[[], None]) -> None
 def _is_read_only(error: object) -> bool:
     """Return whether a replica has refused a write.  The error's class differs for scripts in Redis 6."""
     return type(error).__module__ in ("redis.exceptions", "kombu.exceptions") and "against a read only" in str(error)
+
+
+def _record_failover(channel: Any) -> None:
+    """Mark the messages that the worker has now.  Later ones are not marked, so that no task is requeued again and again."""
+    for message in list(channel.qos._delivered.values()):
+        message.coord_has_seen_failover = True
 
 
 def _abandon(qos: Any, delivery_tag: str) -> None:
@@ -139,14 +145,14 @@ def has_redis_failed_task(message: Any, error: BaseException) -> bool:
         return True
     try:
         if _is_read_only(error):
-            return _was_read_only(channel)
+            return _has_seen_failover(message)
         return refuses_writes(channel)
     except channel.connection_errors:
         return True
 
 
-def _was_read_only(channel: Any) -> bool:
-    """Return whether a connection of this channel has led to a replica, now or earlier."""
-    with suppress(channel.ResponseError):
-        acknowledge_tag(channel, "")  # changes nothing, but a replica refuses it
-    return hasattr(channel, "coord_was_read_only")
+def _has_seen_failover(message: Any) -> bool:
+    """Return whether the message's Redis has become a replica since the worker took the message."""
+    with suppress(message.channel.ResponseError):
+        acknowledge_tag(message.channel, "")  # changes nothing, but a replica refuses it
+    return hasattr(message, "coord_has_seen_failover")

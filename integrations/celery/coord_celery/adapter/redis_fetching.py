@@ -43,7 +43,7 @@ _loads: Any = json.loads
 _REQUIRED_ATTRIBUTES = (
     *("_brpop_read", "_brpop_sent_at", "_brpop_start", "_flush_brpop_reauth", "_in_poll", "_q_for_pri", "_queue_cycle"),
     *("active_queues", "conn_or_acquire", "global_keyprefix", "handlers", "priority_steps", "unacked_index_key", "unacked_key"),
-    *("_get_message_priority", "_lookup"),
+    *("_get_message_priority", "_lookup", "_on_connection_disconnect"),
 )
 #: The same for kombu's poller.
 _REQUIRED_OF_POLLER = ("_fd_to_chan", "_register", "poller")
@@ -112,10 +112,11 @@ class SafeFetcher:
         self._scripts.install()
         self._channel._brpop_start = self.ask
         self._channel._brpop_read = self._channel.handlers["BRPOP"] = self.read
+        self._channel._on_connection_disconnect = self._on_disconnect
         if transport.polling_interval:
             transport.polling_interval = None  # with gevent and eventlet, kombu would sleep after each response without a message
             if self._channel._in_poll:  # the last BRPOP of Celery's "mingle" step waits for that long, too
-                self._disconnect()
+                self._channel.client.connection.disconnect()
 
     def ask(self, timeout: float | None = None) -> None:
         """Send the command that takes a message, or the one that waits for one."""
@@ -125,7 +126,7 @@ class SafeFetcher:
             return
         self._restore_lost_messages()
         if self._is_idle() and not self._answers_ping():
-            self._disconnect()
+            channel.client.connection.disconnect()
             channel.connection.cycle._register(channel, channel.client, "BRPOP")  # connects
         self._sent, self._next = self._next, _Command.TAKE
         self._sent_at = time()
@@ -147,7 +148,7 @@ class SafeFetcher:
         if not self._queues:
             return bool(type(channel)._brpop_read(channel, **options))
         if not channel._in_poll:  # no response is due, so Redis has closed the idle connection
-            self._disconnect()
+            channel.client.connection.disconnect()
             raise Empty
         try:
             response = self._read_response(options)
@@ -176,10 +177,13 @@ class SafeFetcher:
                 return True
         return False
 
-    def _disconnect(self) -> None:
-        """Close the connection, and stop polling its socket.  Kombu does the latter only in its event loop."""
-        channel, cycle = self._channel, self._channel.connection.cycle
-        channel.client.connection.disconnect()
+    def _on_disconnect(self, connection: Any) -> None:
+        """Stop polling the closed socket.  Kombu does that only in its event loop, and eventlet cannot poll such a socket."""
+        channel = self._channel
+        type(channel)._on_connection_disconnect(channel, connection)
+        if connection is not channel.client.connection:
+            return
+        cycle = channel.connection.cycle
         for fileno, owner in list(cycle._fd_to_chan.items()):
             if owner == (channel, "BRPOP"):
                 del cycle._fd_to_chan[fileno]

@@ -74,6 +74,7 @@ OF_WORKERS_WITH_REDIS = (
     "kombu.transport.redis:Channel.exchange_types",
     "kombu.transport.redis:Channel.state",
     "kombu.transport.redis:Channel.typeof",
+    "kombu.transport.redis:QoS._delivered",
     "kombu.transport.redis:QoS._remove_from_indices",
     "kombu.transport.redis:QoS.restore_by_tag",
     "kombu.transport.redis:QoS.restore_unacked",
