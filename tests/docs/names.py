@@ -60,6 +60,7 @@ ELSEWHERE = {
     "unacked_mutex",
     "health_check_interval",
     "result_backend_always_retry",
+    "broker_channel_error_retry",
     "--uid",
     "--gid",
     "unlock_before_run",
