@@ -65,8 +65,8 @@ SENT_AGAIN_S = 86400.0
 #: are likely.  At a thousand such tasks a second, these records take up two thirds of the values that a cluster can store.
 REMEMBERED_S = 600.0
 
-#: RabbitMQ can have dropped a connection unnoticed if a worker has kept a message with `acks_late` for this many seconds.  Shorter
-#: runs are not recorded: they are many, and a loss of the connection rarely hits one.
+#: RabbitMQ can have dropped a connection unnoticed if a worker has kept a message with `acks_late` for this many seconds, whether
+#: it has waited or run.  Other messages are not recorded: they are many, and a loss of the connection rarely hits one.
 UNNOTICED_LOSS_S = 10.0
 
 

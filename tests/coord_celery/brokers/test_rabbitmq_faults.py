@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 from amqp.exceptions import NotFound
-from coord_celery.adapter.broker_errors import is_permanent, is_queue_down
+from coord_celery.adapter.broker_errors import is_queue_down
 from coord_celery.beat.scheduler import Scheduler
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
@@ -219,15 +219,16 @@ def test_task_runs_once_if_rabbitmq_drops_the_connection_of_a_solo_worker(make_s
     [
         ("no queue 'a' in vhost '/'", False),
         ("no exchange 'a' in vhost '/'", False),
+        ("No exchange 'a'", False),
         ("home node 'rabbit@b' of durable queue 'a' in vhost '/' is down or inaccessible", True),
         ("queue 'a' in vhost '/' process is stopped by supervisor", True),
         ("failed to perform operation on queue 'a' in vhost '/' due to timeout", True),
     ],
 )
-def test_only_what_is_missing_is_a_permanent_error(text, is_down):
-    """These are the texts of RabbitMQ 3.10 and 4.2."""
+def test_queue_that_is_down_is_told_from_a_missing_one(text, is_down):
+    """These are the texts of RabbitMQ 3.10 and 4.2.  LavinMQ uses a capital letter."""
     error = NotFound(f"NOT_FOUND - {text}", (50, 10), "Queue.declare", 404)
-    assert (is_queue_down(error), is_permanent(error)) == (is_down, not is_down)
+    assert is_queue_down(error) == is_down
 
 
 @pytest.fixture

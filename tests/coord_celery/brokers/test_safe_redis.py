@@ -119,8 +119,11 @@ def test_polling_interval_adds_no_pause(app, monkeypatch):
     assert pauses == []
 
 
-def test_worker_does_not_wait_for_the_polling_interval_after_mingle(app):
-    """The interval is also the timeout of the last BRPOP of "mingle"."""
+@pytest.mark.parametrize("has_epoll", [True, False])
+def test_worker_does_not_wait_for_the_polling_interval_after_mingle(app, monkeypatch, has_epoll):
+    """The interval is also the timeout of the last BRPOP of "mingle".  macOS has no epoll."""
+    if not has_epoll:
+        monkeypatch.setattr("kombu.transport.redis.poll", kombu.utils.eventio._poll)
     app.conf.broker_transport_options["polling_interval"] = 3600
     sent, received = app.send_task("task"), []
     with app.connection_for_read() as connection:

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 import redis
+from celery.exceptions import Reject
 from coord_celery import connections
 from coord_celery.adapter import redis_fetching
 from coord_celery.adapter.pools import Pool
@@ -196,6 +197,7 @@ def test_task_whose_result_the_former_primary_refuses_is_requeued(hosted, channe
     hosted.break_connections("failover")
     if has_acknowledged_another:
         another.ack()
+    assert has_redis_failed_task(message, Reject(error)), "as `retry` raises it"
     assert has_redis_failed_task(message, error)
 
     message.requeue()

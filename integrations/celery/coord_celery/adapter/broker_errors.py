@@ -30,12 +30,12 @@ def is_queue_down(error: BaseException) -> bool:
 
     The code is the same as for what is missing.  Only these texts are the same in all releases: "no queue" and "no exchange".
     """
-    return isinstance(error, NotFound) and "NOT_FOUND - no " not in str(error)
+    return isinstance(error, NotFound) and "not_found - no " not in str(error).lower()
 
 
 def is_permanent(error: Exception) -> bool:
     """Return whether the message can never be sent: its queue is missing, it is too large, or it cannot be encoded."""
-    if is_denied(error) or is_queue_down(error):
+    if is_denied(error):
         return False
     codes = (type(error).__name__, getattr(error, "reply_code", ""), str(error).partition(" ")[0], _aws(error, "Error", "Code"))
     # Kombu counts KeyError among the connection errors of Redis, but only because its consumers can raise it.

@@ -94,7 +94,8 @@ def _retry(channel: Any, delivery_tag: str, command: Callable[[], None]) -> None
                 raise
             if attempt == _ATTEMPTS_MAX:
                 raise
-            logger.warning("the acknowledgement or requeue of the message %r has failed, trying again: %s", delivery_tag, error)
+            if delivery_tag:  # not for the probe of `_has_seen_failover`
+                logger.warning("the acknowledgement or requeue of the message %r has failed, trying again: %s", delivery_tag, error)
             channel.pool.disconnect(inuse_connections=False)
 
 
@@ -123,8 +124,7 @@ def is_abandoned(message: Any) -> bool:
 
 def may_be_error_of_broker(error: object) -> bool:
     """Return whether a task that fails with this error may have been unable to write to the broker."""
-    if isinstance(error, Reject):  # `retry` raises it if it cannot publish
-        error = error.reason
+    error = _unwrapped(error)
     if isinstance(error, OperationalError) or is_full(error) or _is_read_only(error):
         return True
     redis = sys.modules.get("redis")  # a result backend raises its errors; with another broker, it may not be installed
@@ -144,11 +144,16 @@ def has_redis_failed_task(message: Any, error: BaseException) -> bool:
     if channel.closed or was_full_recently():
         return True
     try:
-        if _is_read_only(error):
+        if _is_read_only(_unwrapped(error)):
             return _has_seen_failover(message)
         return refuses_writes(channel)
     except channel.connection_errors:
         return True
+
+
+def _unwrapped(error: object) -> object:
+    """`retry` raises `Reject` if it cannot publish."""
+    return error.reason if isinstance(error, Reject) else error
 
 
 def _has_seen_failover(message: Any) -> bool:

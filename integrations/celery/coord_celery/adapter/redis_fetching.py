@@ -46,7 +46,7 @@ _REQUIRED_ATTRIBUTES = (
     *("_get_message_priority", "_lookup", "_on_connection_disconnect"),
 )
 #: The same for kombu's poller.
-_REQUIRED_OF_POLLER = ("_fd_to_chan", "_register", "poller")
+_REQUIRED_OF_POLLER = ("_chan_to_sock", "_fd_to_chan", "_register", "poller")
 
 #: How long an idle worker waits for one of its queues, in seconds.
 WAIT_S = 0.25
@@ -184,6 +184,7 @@ class SafeFetcher:
         if connection is not channel.client.connection:
             return
         cycle = channel.connection.cycle
+        cycle._chan_to_sock.pop((channel, channel.client, "BRPOP"), None)  # only epoll tolerates a closed socket there
         for fileno, owner in list(cycle._fd_to_chan.items()):
             if owner == (channel, "BRPOP"):
                 del cycle._fd_to_chan[fileno]

@@ -5,6 +5,7 @@ error.  During an alarm of RabbitMQ, a publish waits for its confirmation withou
 (`published_once`).
 """
 
+from collections.abc import Callable
 from enum import Enum
 from typing import Any
 
@@ -39,19 +40,20 @@ class PublishOutcome(Enum):
     DENIED = "denied"
     #: The broker cannot be reached.  Another beat may be able to reach it.
     UNREACHABLE = "unreachable"
+    #: As `UNREACHABLE`, but the cause may be this task's queue: RabbitMQ 4 does not answer for a queue whose node has crashed.
+    UNANSWERED = "unanswered"
 
 
 class BrokerConnection:
-    """Connects at the first use, and again after each error."""
+    """Connects at the first use, and again after each error.  `is_stopping`: whether to stop waiting for an alarm's end."""
 
-    def __init__(self, app: Celery, settings: BeatSettings) -> None:
+    def __init__(self, app: Celery, settings: BeatSettings, *, is_stopping: Callable[[], bool] = lambda: False) -> None:
         self._app = app
         self._producer: Producer | None = None
         self._timeout_s = settings.publish_ms / 1000
         self._published_once = PublishedOnce(settings.schedule)
         self._master_check = MasterCheck()
-        self._is_closed = False
-        self._alarm_wait = AlarmWait("beat: due tasks", is_stopping=lambda: self._is_closed)
+        self._alarm_wait = AlarmWait("beat: due tasks", is_stopping=is_stopping)
         #: The options with which to publish a task.
         self.options: dict[str, Any] = {"confirm_timeout": self._timeout_s}
         #: Whether the broker accepts each task only once.  Otherwise the next beat may publish a task again.
@@ -100,6 +102,7 @@ class BrokerConnection:
         if isinstance(error, DuplicateTask):
             return PublishOutcome.DONE
         lost, refused = self._transient_errors()
+        was_connected_to_rabbitmq = self._is_connected_to_rabbitmq()
         self.disconnect()
         causes = causes_of(error)
         if any(map(is_denied, causes)):
@@ -110,7 +113,15 @@ class BrokerConnection:
             return PublishOutcome.DONE
         if any(isinstance(cause, refused) for cause in causes):
             return PublishOutcome.REFUSED
+        if was_connected_to_rabbitmq and any(isinstance(cause, TimeoutError) for cause in causes):
+            return PublishOutcome.UNANSWERED
         return PublishOutcome.UNREACHABLE if any(isinstance(cause, lost) for cause in causes) else PublishOutcome.DONE
+
+    def _is_connected_to_rabbitmq(self) -> bool:
+        if self._producer is None:
+            return False
+        connection = self._producer.connection
+        return connections.driver_of(connection) == "amqp" and bool(connection.connected)
 
     def _transient_errors(self) -> tuple[tuple[type[BaseException], ...], tuple[type[BaseException], ...]]:
         """Return the exception classes that mean a lost connection, and those that mean that only this task is refused."""
@@ -134,7 +145,6 @@ class BrokerConnection:
     def close(self) -> None:
         if self.is_blocked():  # RabbitMQ would not answer
             self.disconnect()
-        self._is_closed = True
         producer, self._producer = self._producer, None
         if producer is not None:
             connections.close(producer.connection)

@@ -62,7 +62,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._plan: Plan | None = None
         self._ticking = False
         self._closed = False
-        self._broker = BrokerConnection(app, self._settings)
+        self._broker = BrokerConnection(app, self._settings, is_stopping=lambda: self._closed)
         #: Earliest time (`time.monotonic`) of the next transfer of the leadership.  This keeps the beats from passing the
         #: leadership around quickly if none of them can reach the broker.
         self._next_transfer_s = 0.0
@@ -258,8 +258,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     shard_plan.postpone(entry)
                     self._was_denied = True
                 case PublishOutcome.UNREACHABLE:
-                    # Try the others first next time.  RabbitMQ 4 does not answer about a queue whose node has crashed.
-                    shard_plan.postpone(entry)
+                    return False
+                case PublishOutcome.UNANSWERED:
+                    shard_plan.postpone(entry)  # so that the other entries come first next time
                     return False
         return True
 
@@ -331,7 +332,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
 def _log_retry(name: str, outcome: PublishOutcome, error: BaseException) -> None:
     cause = causes_of(error)[-1]
-    if outcome is PublishOutcome.UNREACHABLE:  # the connection may have failed after the broker got the task
+    if outcome in (PublishOutcome.UNREACHABLE, PublishOutcome.UNANSWERED):  # the broker may have got the task
         logger.error("beat: %s may not have been sent, trying again: %r", name, cause)
     elif isinstance(cause, errors.OutcomeUnknown):
         logger.error("beat: %s not sent, trying again: %s", name, errors.failure_reason(cause))
