@@ -112,7 +112,7 @@ def acknowledge_former(message: Any) -> None:
 
 
 def can_have_copies(task: Task) -> bool:
-    """Return whether there can be another copy of the running task's message."""
+    """Return whether there can be another copy of the running task's message, apart from `may_have_lost_connection`."""
     request = task.request
     headers = request.headers or {}
     was_sent_back = ParkedHeader.from_headers(headers) is not None or ATTEMPT_HEADER in headers
@@ -123,7 +123,6 @@ def can_have_copies(task: Task) -> bool:
         or message_id == request.id
         or task.name == WORKFLOW_TASK
         or is_delivered_again(task)
-        or may_have_lost_connection(task)
     )
 
 

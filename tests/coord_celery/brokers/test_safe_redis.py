@@ -119,12 +119,12 @@ def test_polling_interval_adds_no_pause(app, monkeypatch):
     assert pauses == []
 
 
-@pytest.mark.parametrize("has_epoll", [True, False])
-def test_worker_does_not_wait_for_the_polling_interval_after_mingle(app, monkeypatch, has_epoll):
-    """The interval is also the timeout of the last BRPOP of "mingle".  macOS has no epoll."""
+@pytest.mark.parametrize(("interval", "has_epoll"), [(3600, True), (3600, False), (0, True)])
+def test_worker_does_not_wait_for_the_polling_interval_after_mingle(app, monkeypatch, interval, has_epoll):
+    """The interval is also the timeout of the last BRPOP of "mingle", where 0 means for ever.  macOS has no epoll."""
     if not has_epoll:
         monkeypatch.setattr("kombu.transport.redis.poll", kombu.utils.eventio._poll)
-    app.conf.broker_transport_options["polling_interval"] = 3600
+    app.conf.broker_transport_options["polling_interval"] = interval
     sent, received = app.send_task("task"), []
     with app.connection_for_read() as connection:
         app.control.inspect(timeout=0.1, connection=connection).ping()

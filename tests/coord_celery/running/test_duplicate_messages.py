@@ -126,6 +126,22 @@ def test_message_runs_once_if_rabbitmq_has_dropped_the_connection_unnoticed(
     assert len(runs) == 1
 
 
+@pytest.mark.parametrize("kind", ["singleton in the queue", "limited by rate"])
+@pytest.mark.parametrize(("pool", "acks_late", "held"), [("solo", False, 0), ("prefork", True, 10)])
+def test_task_without_a_lock_takes_none_for_its_record(app, worker, kind, pool, acks_late, held):
+    """With a lock, an outage of coord would kill it."""
+    worker("rabbitmq", pool)
+    tokens = []
+
+    @KINDS[kind](app, name="task", shared=False, bind=True, acks_late=acks_late)
+    def task(self):
+        tokens.append(self.coord.token)
+
+    task.delay()
+    run(task, take(task), held=held)
+    assert tokens == [None]
+
+
 def test_run_that_gets_long_is_recorded_for_ten_minutes_on_rabbitmq(app, declare, runs, worker, monkeypatch):
     worker("rabbitmq", "prefork")
     ttls = []

@@ -113,7 +113,7 @@ class SafeFetcher:
         self._channel._brpop_start = self.ask
         self._channel._brpop_read = self._channel.handlers["BRPOP"] = self.read
         self._channel._on_connection_disconnect = self._on_disconnect
-        if transport.polling_interval:
+        if transport.polling_interval is not None:
             transport.polling_interval = None  # with gevent and eventlet, kombu would sleep after each response without a message
             if self._channel._in_poll:  # the last BRPOP of Celery's "mingle" step waits for that long, too
                 self._channel.client.connection.disconnect()

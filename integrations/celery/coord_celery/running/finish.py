@@ -333,10 +333,12 @@ def _message_id_to_record(run: Run) -> str | None:
         return run.number
     if was_worker_cut_off(run.task):  # a silent worker may not have sent even an early acknowledgement
         return message_id_of(run.request)
+    if may_have_lost_connection(run.task):
+        return message_id_of(run.request)
     if not run.task.acks_late:
         return None
     # The broker may have redelivered an `acks_late` task while it ran.  With a cooldown, such a copy would wait and then run, too.
-    if run.options._cooldown_s or is_delivered_again(run.task) or may_have_lost_connection(run.task):
+    if run.options._cooldown_s or is_delivered_again(run.task):
         return message_id_of(run.request)
     return None
 

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, ClassVar, Protocol, Self, TypeVar
 
-from coord_celery.copies import can_have_copies, message_id_to_run, message_lock_path
+from coord_celery.copies import can_have_copies, may_have_lost_connection, message_id_to_run, message_lock_path
 from coord_celery.definition.call_key import Keyed, PassedOn, arguments_for_key, as_received, key_of_call
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.needs import Demand, Use, demand_of
@@ -148,7 +148,9 @@ class Run:
         run.reservation = Reservation.from_headers(run.headers)
         run.parked_header = ParkedHeader.from_headers(run.headers)
         run.window = WindowHeader.from_headers(run.headers)
-        if can_have_copies(task):
+        # A run with a number takes a lock.  That a connection may be lost is too common to give one to a task that has none.
+        may_have_unnoticed_copy = run.takes_lock and may_have_lost_connection(task)
+        if may_have_unnoticed_copy or can_have_copies(task):
             run.number = message_id_of(run.request)
         return run
 
@@ -258,9 +260,9 @@ class Run:
         """The id of the message, if it must not run when there is a record with that id."""
         if self.number:
             return self.number
-        if self.reservation is None:
-            return None
-        return message_id_of(self.request)
+        if self.reservation is not None or may_have_lost_connection(self.task):
+            return message_id_of(self.request)
+        return None
 
     @property
     def takes_lock(self) -> bool:
