@@ -122,6 +122,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def _new_session(self, worker: Any, settings: Settings) -> WorkerSession:
         if self._pool is Pool.GREENLETS and patched_by():
             return GreenletSession(settings, worker.hub)
+        if is_solo(worker):  # its tasks run in the event loop, which a warm shutdown ends before a deferred acknowledgement
+            return WorkerSession(settings, self._shared_state)
         return WorkerSession(settings, self._shared_state, worker.hub)
 
     def _prepare_tasks(self, worker: Any, settings: Settings) -> None:

@@ -2,6 +2,7 @@
 
 import gc
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from celery.contrib.testing.mocks import TaskMessage
@@ -9,19 +10,33 @@ from celery.utils.imports import symbol_by_name
 from celery.worker.state import task_ready
 from coord_celery import callbacks
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END, _accepted, acknowledge_soon, start
+from kombu.asynchronous import Hub
 
+from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.shop import make_app
+from tests.support.waiting import TIMEOUT_S
+
+
+@pytest.fixture
+def hub():
+    """Return kombu's event loop.  Instead of sleeping, it records for how long it would."""
+    hub = Hub()
+    hub.poller.close()
+    hub.poller = Mock(**{"poll.return_value": []})
+    hub.readers[0] = None  # otherwise it does not poll
+    yield hub
+    hub.close()
 
 
 @pytest.mark.parametrize("answer", ["acknowledge", "reject"])
-def test_run_in_a_thread_leaves_the_acknowledgement_to_the_event_loop(answer):
+def test_run_in_a_thread_leaves_the_acknowledgement_to_the_event_loop(hub, answer):
     """Only one thread may use a broker connection.  If it was just lost, the task would fail, or wait for ever.
 
     If a task was ignored or has rejected its message, Celery also acknowledges or rejects it in that thread.  Doing so twice would
     end the worker.
     """
     task = make_app({}).tasks["tests.coord_celery.shop.in_turn"]
-    answers, soon = [], []  # type: ignore[var-annotated]
+    answers = []  # type: ignore[var-annotated]
 
     def on_acknowledge(*_):
         answers.append(True)
@@ -31,12 +46,40 @@ def test_run_in_a_thread_leaves_the_acknowledgement_to_the_event_loop(answer):
     callbacks.prepare(task, defers_ack=True)
     message = TaskMessage(task.name, args=("k",))
     request = symbol_by_name(task.Request)(message, on_ack=on_acknowledge, on_reject=on_acknowledge, app=task.app, task=task)
-    acknowledge_soon(request.request_dict[DELIVERY], SimpleNamespace(call_soon=soon.append))
+    acknowledge_soon(request.request_dict[DELIVERY], hub)
     getattr(request, answer)()
     assert not answers, "that is for the event loop"
-    for call in soon:
-        call()
+    hub.run_once()
     assert len(answers) == 1
+
+
+def test_event_loop_does_not_sleep_before_it_has_acknowledged(hub):
+    """With `worker_prefetch_multiplier = 1`, no message would arrive to wake it.  Celery's callback also uses `call_soon`."""
+    task = make_app({}).tasks["tests.coord_celery.shop.in_turn"]
+    answers = []
+    callbacks.prepare(task, defers_ack=True)
+    request = symbol_by_name(task.Request)(
+        TaskMessage(task.name, args=("k",)), on_ack=lambda *_: hub.call_soon(answers.append, True), app=task.app, task=task
+    )
+    acknowledge_soon(request.request_dict[DELIVERY], hub)
+    hub.run_once()
+    assert hub.poller.poll.call_args.args[0] < 0.1
+    hub.run_once()
+    assert answers == [True]
+    assert all(entry.canceled for _, _, entry in hub.timer.queue)
+
+
+@pytest.mark.more
+@pytest.mark.xdist_group("celery")
+@on_both_brokers
+def test_solo_worker_acknowledges_the_task_that_ends_in_its_warm_shutdown(shop):
+    worker, gate = shop.start_worker("-P", "solo"), shop.gate()
+    shop.run_of(shop.task("guarded").delay("k", gate).id)
+    worker.process.terminate()
+    shop.open_gate(gate)
+    assert worker.process.wait(TIMEOUT_S) == 0
+    with shop.app.connection() as connection:
+        assert connection.default_channel.basic_get(shop.app.conf.task_default_queue, no_ack=True) is None
 
 
 def test_message_is_acknowledged_even_if_its_result_arrives_first():

@@ -43,6 +43,9 @@ DELIVERY_CHARACTERS = 16
 #: ended, and the result is always stored before the lock is released (`publishing/publish.py`).
 UNREPORTED_END = "coord_unreported_end"
 
+#: For how long the event loop may sleep while an acknowledgement waits, in seconds.
+_NEXT_ROUND_S = 0.002
+
 #: Celery reports these as it does its internal errors.
 _ENDS_OF_THE_BODY = (Reject, Terminated, TimeLimitExceeded, WorkerLostError, SystemExit, KeyboardInterrupt)
 
@@ -289,11 +292,11 @@ class CoordRequest:
         second acknowledgement would stop the worker.
         """
         on_ack = self._on_ack
-        self._on_ack = lambda *args: hub.call_soon(partial(on_ack, *args))
+        self._on_ack = lambda *args: hub.call_soon(partial(_call_and_stay_awake, hub, on_ack, *args))
         self.acknowledge()
 
     def _acknowledge_now(self) -> None:
-        """Acknowledge in this greenlet.
+        """Acknowledge in this greenlet, or in the only thread of the pool `solo`.
 
         Celery logs errors of the acknowledgement itself.  But after it has lost its connection to RabbitMQ, it also changes the
         prefetch count then, and fails if another greenlet is reading from the broker.  That must not fail the task.
@@ -311,6 +314,13 @@ class CoordRequest:
             return False
         pool_processes.read()
         return not (self._has_started or self.acknowledged)
+
+
+def _call_and_stay_awake(hub: Any, on_ack: Callable[..., None], *args: Any) -> None:
+    """Celery's callback leaves the acknowledgement to the loop's next round.  Without a timer, that would begin up to 2 s later."""
+    on_ack(*args)
+    timer = hub.call_repeatedly(_NEXT_ROUND_S, lambda: None)
+    hub.call_soon(timer.cancel)
 
 
 def use_request(task: Task, duties: Duties) -> None:
@@ -331,7 +341,7 @@ def start(name: str) -> None:
 
 
 def acknowledge_soon(name: str, hub: Any) -> None:
-    """Other pools: acknowledge on the worker's event loop, which owns the broker connection, if there is one."""
+    """Other pools: acknowledge on the worker's event loop, which owns the broker connection.  `hub`: None to do it at once."""
     request = _pop_request(name)
     if request is None:
         return

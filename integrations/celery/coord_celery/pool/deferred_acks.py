@@ -11,7 +11,7 @@ defers the acknowledgement until the body is called, or until the task has ended
 If the cluster does not answer, a pool process may be stopped while it still waits for the lock, because its lease ends.  Then the
 message goes back to the broker.  To detect this for tasks with `acks_late` too, the main process gets their names in the same way.
 
-In the solo and threads pools the run asks the event loop to acknowledge.
+In the threads pool the run asks the event loop to acknowledge.  In the other pools it calls Celery itself.
 """
 
 import contextlib
