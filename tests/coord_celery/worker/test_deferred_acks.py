@@ -14,7 +14,7 @@ from kombu.asynchronous import Hub
 
 from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.shop import make_app
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, until
 
 
 @pytest.fixture
@@ -72,14 +72,22 @@ def test_event_loop_does_not_sleep_before_it_has_acknowledged(hub):
 @pytest.mark.more
 @pytest.mark.xdist_group("celery")
 @on_both_brokers
-def test_solo_worker_acknowledges_the_task_that_ends_in_its_warm_shutdown(shop):
-    worker, gate = shop.start_worker("-P", "solo"), shop.gate()
-    shop.run_of(shop.task("guarded").delay("k", gate).id)
+@pytest.mark.parametrize("pool", ["solo", "threads"])
+def test_warm_shutdown_leaves_only_messages_that_have_not_run(shop, pool):
+    """The event loop has ended when a task of the pool `solo` does.  In Celery 5.5, the pool `threads` even starts tasks later."""
+    worker, gate = shop.start_worker("-P", pool, "-c", "1"), shop.gate()
+    first, second = (shop.task("guarded").delay(key, gate).id for key in "ab")
+    shop.run_of(first)
+    if pool == "threads":
+        until(lambda: f"[{second}] received" in worker.log.read_text(), "the worker has both messages")
     worker.process.terminate()
+    until(lambda: "Warm shutdown" in worker.log.read_text(), "the shutdown begins")
     shop.open_gate(gate)
     assert worker.process.wait(TIMEOUT_S) == 0
     with shop.app.connection() as connection:
-        assert connection.default_channel.basic_get(shop.app.conf.task_default_queue, no_ack=True) is None
+        messages = iter(lambda: connection.default_channel.basic_get(shop.app.conf.task_default_queue, no_ack=True), None)
+        left = {message.headers["id"] for message in messages}
+    assert left.isdisjoint(run.task_id for run in shop.runs())
 
 
 def test_message_is_acknowledged_even_if_its_result_arrives_first():

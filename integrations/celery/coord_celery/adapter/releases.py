@@ -55,6 +55,7 @@ OF_WORKERS = (
     "celery.worker.state:maybe_shutdown",
     "celery.worker.state:requests",
     "celery.worker.state:reserved_requests",
+    "celery.worker.state:should_stop",
     "celery.worker.state:task_ready",
     "kombu.pidbox:Mailbox.producer_pool",
 )

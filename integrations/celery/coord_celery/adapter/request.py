@@ -292,8 +292,17 @@ class CoordRequest:
         second acknowledgement would stop the worker.
         """
         on_ack = self._on_ack
-        self._on_ack = lambda *args: hub.call_soon(partial(_call_and_stay_awake, hub, on_ack, *args))
+        self._on_ack = lambda *args: hub.call_soon(partial(self._acknowledge_in_loop, hub, on_ack, *args))
         self.acknowledge()
+
+    def _acknowledge_in_loop(self, hub: Any, on_ack: Callable[..., None], *args: Any) -> None:
+        """`on_ack` is Celery's callback, which leaves the acknowledgement to the loop's next round."""
+        if worker_state.should_stop is not None:  # there may be no next round
+            self.message.ack_log_error(*args)
+            return
+        on_ack(*args)
+        timer = hub.call_repeatedly(_NEXT_ROUND_S, lambda: None)  # otherwise the loop sleeps for up to 2 s first
+        hub.call_soon(timer.cancel)
 
     def _acknowledge_now(self) -> None:
         """Acknowledge in this greenlet, or in the only thread of the pool `solo`.
@@ -314,13 +323,6 @@ class CoordRequest:
             return False
         pool_processes.read()
         return not (self._has_started or self.acknowledged)
-
-
-def _call_and_stay_awake(hub: Any, on_ack: Callable[..., None], *args: Any) -> None:
-    """Celery's callback leaves the acknowledgement to the loop's next round.  Without a timer, that would begin up to 2 s later."""
-    on_ack(*args)
-    timer = hub.call_repeatedly(_NEXT_ROUND_S, lambda: None)
-    hub.call_soon(timer.cancel)
 
 
 def use_request(task: Task, duties: Duties) -> None:
