@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
-from celery import Celery
+from celery import Celery, group
 from celery.app.trace import build_tracer
 from celery.exceptions import Reject
 from coord_celery import LimitedOptions, SingletonOptions, limited_task, singleton_task
@@ -110,15 +110,15 @@ def worker(app, monkeypatch):
     return act_as
 
 
-@pytest.mark.parametrize("is_copy_first", [False, True])
+@pytest.mark.parametrize(("is_copy_first", "is_in_group"), [(False, False), (True, False), (True, True)])
 @pytest.mark.parametrize(("pool", "acks_late", "held"), [("solo", False, 0), ("solo", True, 0), ("prefork", True, 10)])
 def test_message_runs_once_if_rabbitmq_has_dropped_the_connection_unnoticed(
-    app, declare, runs, worker, pool, acks_late, held, is_copy_first
+    app, declare, runs, worker, pool, acks_late, held, is_copy_first, is_in_group
 ):
-    """Nothing marks the first delivery.  Another worker can run the copy before it."""
+    """Nothing marks the first delivery.  Another worker can run the copy before it.  A member of a group reserves no key."""
     worker("rabbitmq", pool)
     task = declare(acks_late=acks_late)
-    task.delay()
+    (group(task.s()) if is_in_group else task).delay()
     message = take(task)
     deliveries = [{"held": held}, {"redelivered": True}]
     for delivery in reversed(deliveries) if is_copy_first else deliveries:
@@ -129,7 +129,7 @@ def test_message_runs_once_if_rabbitmq_has_dropped_the_connection_unnoticed(
 @pytest.mark.parametrize("kind", ["singleton in the queue", "limited by rate"])
 @pytest.mark.parametrize(("pool", "acks_late", "held"), [("solo", False, 0), ("prefork", True, 10)])
 def test_task_without_a_lock_takes_none_for_its_record(app, worker, kind, pool, acks_late, held):
-    """With a lock, an outage of coord would kill it."""
+    """The manual promises that it has no token, and that `scope="queued"` needs no cluster to start."""
     worker("rabbitmq", pool)
     tokens = []
 

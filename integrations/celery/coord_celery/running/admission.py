@@ -373,7 +373,7 @@ def _ask_and_sleep(run: Run, turn: str) -> Blocked | None:
 def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_ms_max: int = 0) -> Blocked | None:
     """Send `AcquireAll`, and return None if it is granted.  `to_park`: the id and the message to park otherwise."""
     needs_grant = bool(run.demand.needs or _message_lock(run))
-    if not needs_grant and run.reservation is None:
+    if not needs_grant and run.reservation is None and run.checked_number is None:
         return None
 
     job = _job_of(run, turn, to_park, sleep_ms_max)
@@ -383,7 +383,7 @@ def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_
     except errors.CoordError:
         if needs_grant:
             raise
-        return None  # the request would only have deleted the reservation, which is done later
+        return None  # the request would only have looked for a copy, and deleted the reservation, which is done later
     if isinstance(answer, Blocked):
         run.remove_fence()
         return answer
