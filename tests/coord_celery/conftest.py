@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import kombu.pools
 import pytest
 import redis
 from celery import Celery, signals
@@ -175,6 +176,9 @@ def rabbitmq(tmp_path_factory):
 def broker_url(request):
     """Return the URL of the test's broker: Redis, unless `on_both_brokers` chooses another one.  Results are always in Redis."""
     if getattr(request, "param", "redis") == "rabbitmq":
+        # Apps with the same URL share kombu's pools, and an earlier test may have let RabbitMQ close their connections.
+        kombu.pools.connections.clear()
+        kombu.pools.producers.clear()
         return request.getfixturevalue("rabbitmq").url
     return f"redis+socket://{request.getfixturevalue('redis_socket')}"
 

@@ -61,7 +61,8 @@ class DebounceWarningStep(bootsteps.StartStopStep):  # type: ignore[misc]
             shown += f" and {len(names) - _NAMES_MAX} more"
         logger.warning(
             "debounced calls of %s can stop this worker: each uses up one of its %d prefetch places until it is due.  Let RabbitMQ"
-            " delay them, with quorum queues and topic exchanges: %s.  For existing queues and for task_queues, see brokers.md",
+            " delay them, with quorum queues and topic exchanges: %s.  Existing queues need new names for that: see"
+            ' "Move to quorum queues" in integrations/celery/brokers.md',
             shown,
             consumer.initial_prefetch_count,
             ", ".join(f"{real_name(consumer.app.conf, name)}={value!r}" for name, value in _CURE.items()),

@@ -2,6 +2,7 @@
 
 import json
 import signal
+import time
 from collections import Counter
 
 import pytest
@@ -10,6 +11,7 @@ from coord_celery.adapter.broker_errors import is_queue_down
 from coord_celery.beat.scheduler import Scheduler
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
+from coord_celery.monitoring.problem import Problem
 from kombu import Connection
 
 from tests.coord_celery.beat.beat_processes import Beats
@@ -148,6 +150,21 @@ def test_worker_with_confirm_publish_waits_for_no_confirmation_of_an_event(make_
     assert [result.get(TIMEOUT_S) for result in results] == [["followed", number] for number in range(30)]
 
 
+@pytest.mark.parametrize("pool", [more("prefork"), slow("threads"), slow("gevent")])
+@on_rabbitmq
+def test_events_that_fill_a_blocked_connection_repeat_no_task(make_shop, alarm, pool):
+    """Each event has its task's arguments, so together they exceed the socket's buffers."""
+    shop = make_shop(SHOP_SETTINGS=CONFIRMS)
+    results = [shop.task("follow").apply_async((number,), argsrepr="x" * 100_000) for number in range(150)]
+    alarm.raise_alarm()
+    worker = shop.start_worker("-P", pool, "-c", "2", "-E")
+    until(lambda: ALARM_WARNING in worker.log.read_text(), "the worker notices the alarm")
+    time.sleep(5)  # py-amqp lets the kernel close a connection that takes no data for a second
+    alarm.clear_alarm()
+    assert [result.get(TIMEOUT_S) for result in results] == [["followed", number] for number in range(150)]
+    assert "Connection to broker lost" not in worker.log.read_text()
+
+
 @pytest.mark.more
 @on_rabbitmq
 def test_worker_with_confirm_publish_goes_on_after_a_reply_during_an_alarm(make_shop, alarm):
@@ -183,8 +200,10 @@ def test_programs_keep_confirm_publish_beside_their_events_and_commands(make_sho
 
 @pytest.mark.more
 @pytest.mark.parametrize("broker_url", ["rabbitmq", "redis"], indirect=True)
-def test_why_says_that_it_cannot_see_alarms(busy_shop, broker_url, monkeypatch):
-    monkeypatch.setattr("coord_celery.monitoring.monitor.problems_of", lambda *_: [])  # those of other tests
+@pytest.mark.parametrize("has_problem", [False, True])
+def test_why_says_that_it_cannot_see_alarms(busy_shop, broker_url, monkeypatch, has_problem):
+    problems = [Problem("notice", "broker", "Tasks wait", "Wait", namespace="", about="workers")] if has_problem else []
+    monkeypatch.setattr("coord_celery.monitoring.monitor.problems_of", lambda *_: problems)  # not those of other tests
     code, output = invoke(busy_shop.app, "why")
     assert code == 0
     assert ("alarms" in output.partition("not checked:")[2]) == broker_url.startswith("amqp")

@@ -9,11 +9,17 @@ These messages are not durable, so they need none.  And waiting for one hangs wo
   limit, in each worker that connects, and in each program that revokes a task.
 """
 
+import logging
+import socket
+import sys
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from kombu import pools
 from kombu.utils.functional import lazy, maybe_evaluate
+
+logger = logging.getLogger("coord.celery")
 
 
 def is_dispatcher_of_worker(options: Mapping[str, Any]) -> bool:
@@ -21,13 +27,26 @@ def is_dispatcher_of_worker(options: Mapping[str, Any]) -> bool:
     return "on_send_buffered" in options
 
 
-def turn_off_confirmations(connection: Any) -> None:
-    """Call this before the connection has a channel."""
-    if not _confirms(connection):
-        return
-    connection.transport_options = {**connection.transport_options, "confirm_publish": False}  # the app shares the old mapping
+def events_without_confirmations(connection: Any) -> None:
+    """Call this before the worker's connection for events has a channel."""
+    if _confirms(connection):
+        _set_options(connection, confirm_publish=False, on_blocked=partial(_keep_open, connection))
+
+
+def _keep_open(connection: Any, reason: str) -> None:
+    """During an alarm, unconfirmed events fill the socket.  With py-amqp's settings, Linux would close it a second later.
+
+    Celery would then reconnect its consumer, too, and RabbitMQ would deliver the running tasks again.
+    """
+    logger.warning("this worker may pause until it can send its events, because RabbitMQ has a memory or disk alarm")
+    if sys.platform == "linux":
+        connection.connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+
+
+def _set_options(connection: Any, **options: Any) -> None:
+    connection.transport_options = {**connection.transport_options, **options}  # the app shares the old mapping
     if connection.connected:
-        connection.connection.confirm_publish = False
+        vars(connection.connection).update(options)
 
 
 def control_without_confirmations(control: Any) -> None:
@@ -42,7 +61,7 @@ def _pool_without_confirmations(lazy_pool: Any) -> Any:
     if pool is None or not _confirms(pool.connections.connection):
         return pool
     connection = pool.connections.connection.clone()
-    turn_off_confirmations(connection)
+    _set_options(connection, confirm_publish=False)
     return pools.producers[connection]
 
 

@@ -86,6 +86,7 @@ OF_RABBITMQ = (
     "amqp.connection:Connection._on_blocked",
     "amqp.connection:Connection._on_unblocked",
     "amqp.connection:Connection.drain_events",
+    "amqp.connection:Connection.sock",
     "amqp.channel:Channel.basic_publish_confirm",
     "celery.worker.consumer.consumer:Consumer.restart_count",
     "kombu.pidbox:Node.Consumer",

@@ -25,6 +25,9 @@ from coord_core.text import escaped, show_duration
 
 _T = TypeVar("_T")
 
+#: Only a publish would show an alarm, and RabbitMQ would keep its connection.  So `why` does not check them.
+_ALARMS = "RabbitMQ's memory and disk alarms"
+
 _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 
 
@@ -112,8 +115,9 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     room_problems, unchecked_room = room.check_room(client)
     problems = sorted([*room_problems, *overview.problems], key=lambda problem: LEVELS.index(problem.level))
     unchecked = [text for text in (overview.unchecked, unchecked_room) if text]
-    if app.coord_link.settings.uses_rabbitmq:  # only a publish would show an alarm, and RabbitMQ would keep its connection
-        unchecked.append("RabbitMQ's memory and disk alarms")
+    uses_rabbitmq = app.coord_link.settings.uses_rabbitmq
+    if uses_rabbitmq:
+        unchecked.append(_ALARMS)
 
     app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
     for problem in problems if as_json else without_repeated_advice(problems):
@@ -125,6 +129,8 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     if not (problems or as_json):
         exceptions = f"; not checked: {', and '.join(unchecked)}" if unchecked else ""
         click.echo(f"no problem found in {overview.checked}{exceptions}")
+    elif uses_rabbitmq and not as_json:  # an alarm may be the cause of the problems
+        click.echo(f"not checked: {_ALARMS}", err=True)
     ctx.exit(1 if any(LEVELS.index(problem.level) <= LEVELS.index(fail_on) for problem in problems) else 0)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from celery.events import dispatcher, event
 from celery.utils.time import utcoffset
 
-from coord_celery.adapter.rabbitmq_confirms import is_dispatcher_of_worker, turn_off_confirmations
+from coord_celery.adapter.rabbitmq_confirms import events_without_confirmations, is_dispatcher_of_worker
 from coord_celery.events.recorder import Recorder
 from coord_celery.events.records import TaskDelivery, unregistered_name
 
@@ -26,7 +26,7 @@ class Dispatcher(dispatcher.EventDispatcher):  # type: ignore[misc]
 
     def __init__(self, connection: Any = None, hostname: Any = None, enabled: bool = True, *args: Any, **options: Any) -> None:
         if connection is not None and is_dispatcher_of_worker(options):
-            turn_off_confirmations(connection)
+            events_without_confirmations(connection)
         recorder: Recorder | None = getattr(self.app, "coord_recorder", None)
         self._recorder = recorder if recorder is not None and recorder.is_here and connection is not None else None
         super().__init__(connection, hostname, enabled or self._recorder is not None, *args, **options)
