@@ -251,7 +251,7 @@ bench-celery: setup deps ## compare the speed of Celery tasks with celery-single
 bench-day: setup deps ## run an ordinary day of a Celery application; ten minutes for each of TARGETS="old.whl ."
 	$(BIN)/python -m bench.day --install $(OPTIONS) $(TARGETS)
 
-bench-faults: setup deps ## compare Celery with and without coord while Redis, RabbitMQ 4 or a worker fails; an hour
+bench-faults: setup deps ## compare Celery with and without coord while Redis, RabbitMQ 4 or a worker fails; 50 minutes
 	$(BIN)/python -m bench.faults $(OPTIONS) $(TARGET)
 
 bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; ten minutes

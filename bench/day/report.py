@@ -50,6 +50,7 @@ def _column(journal: Journal) -> dict[str, str]:
         "rate used in a rush": f"{rate_in_rush / plan.CRM_CALLS_PER_S:.0%}",
         "small tenant's longest wait, invoices": _wait(journal, kind="render_invoice/small", quantile=1),
         "small tenant's longest wait, messages": _wait(journal, kind="send_message/small", quantile=1),
+        "longest wait at a repository's lock": _wait(journal, kind="repository", quantile=1),
         "wait of plain tasks, median": _wait(journal, kind="plain", quantile=0.5),
         "wait of plain tasks, p99": _wait(journal, kind="plain", quantile=0.99),
         "longest delay of the killed worker's tasks": _delay_after_kill(journal),

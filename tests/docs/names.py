@@ -28,6 +28,9 @@ ELSEWHERE = {
     "master_frozen",
     "master_stopped",
     "node_killed",
+    # names of RabbitMQ's queues and commands
+    "celery_delayed_0",
+    "check_alarms",
     # names of Docker Compose and New Relic
     "stop_grace_period",
     "error_collector",
