@@ -1,5 +1,6 @@
 """Real workers and beats while RabbitMQ has an alarm, drops a connection, or lacks the node of a queue."""
 
+import contextlib
 import json
 import signal
 import time
@@ -13,6 +14,7 @@ from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
 from coord_celery.monitoring.problem import Problem
 from kombu import Connection
+from kombu.exceptions import OperationalError
 
 from tests.coord_celery.beat.beat_processes import Beats
 from tests.coord_celery.command_line import invoke
@@ -305,7 +307,12 @@ def test_worker_goes_on_while_the_node_that_it_was_connected_to_is_down(three_no
 
     until(lambda: worker.log.read_text().count("] Connected to amqp") >= 2, "the worker reconnects")
     later = make_shop(SHOP_SETTINGS=json.dumps({"broker_url": nodes[1].url} | production_settings("RabbitMQ 4")))
-    result = later.app.send_task("tests.coord_celery.shop.follow", (1,), queue=shop.app.conf.task_default_queue)
+
+    def send():
+        with contextlib.suppress(OperationalError):  # RabbitMQ 3 refuses messages while the queue elects a leader
+            return later.app.send_task("tests.coord_celery.shop.follow", (1,), queue=shop.app.conf.task_default_queue)
+
+    result = until(send, "the queue has a new leader")
     assert result.get(2 * TIMEOUT_S) == ["followed", 1]
     until(later.app.control.inspect([f"{worker.name}@localhost"]).ping, "the worker answers again", timeout_s=2 * TIMEOUT_S)
     worker.stop()
