@@ -27,6 +27,12 @@ def is_dispatcher_of_worker(options: Mapping[str, Any]) -> bool:
     return "on_send_buffered" in options
 
 
+def without_confirmations(connection: Any) -> None:
+    """Call this before a connection for commands has a channel."""
+    if _confirms(connection):
+        _set_options(connection, confirm_publish=False)
+
+
 def events_without_confirmations(connection: Any) -> None:
     """Call this before the worker's connection for events has a channel."""
     if _confirms(connection):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from celery import Celery
 
 from coord_celery import connections
-from coord_celery.adapter.rabbitmq_confirms import events_without_confirmations
+from coord_celery.adapter.rabbitmq_confirms import without_confirmations
 from coord_celery.adapter.remote_control import ask_workers
 from coord_celery.adapter.request import prefetched_here, runs_tasks
 from coord_celery.messages import TaskMessage, queue_of
@@ -141,7 +141,7 @@ class LostTurns(Watch):
         if not has_remote_control:
             return prefetched_here()
 
-        events_without_confirmations(connection)
+        without_confirmations(connection)
         with connections.opened(connection):
             replies = ask_workers(self._app, connection, "reserved", _REPLY_TIMEOUT_S)
         if not replies and runs_tasks():
