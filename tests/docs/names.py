@@ -64,6 +64,7 @@ ELSEWHERE = {
     "health_check_interval",
     "result_backend_always_retry",
     "broker_channel_error_retry",
+    "broker_heartbeat",
     "--uid",
     "--gid",
     "unlock_before_run",
