@@ -6,6 +6,8 @@ must then work as it does without one.
 
 import asyncio
 import json
+import math
+import time
 from collections.abc import Callable, Mapping
 from http.client import HTTPException
 from urllib.error import HTTPError
@@ -42,14 +44,23 @@ class SchedulerHealth:
         self._interval = interval
         self._is_url_confirmed = is_given
         self._has_warned = False
+        # When `wait_healthy` last returned, by `time.monotonic`.
+        self._healthy_at_s = -math.inf
 
     async def wait_healthy(self, report: Callable[[str], None]) -> None:
         reported = ""
         while fault := await self._check_health(report):
             if fault != reported:
-                report(f"{fault}; this deployment is no candidate until its scheduler is healthy")
+                report(f"{fault}; this agent is no candidate until its scheduler is healthy")
                 reported = fault
             await asyncio.sleep(self._interval)
+        self._healthy_at_s = time.monotonic()
+
+    async def is_still_healthy(self, report: Callable[[str], None]) -> bool:
+        """Return whether the result of `wait_healthy` still holds.  It checks again only if the next check is due."""
+        if time.monotonic() < self._healthy_at_s + self._interval:
+            return True
+        return not await self._check_health(report)
 
     async def wait_unhealthy(self, report: Callable[[str], None]) -> str:
         """Wait until the scheduler is unhealthy, and return the reason."""
@@ -64,7 +75,9 @@ class SchedulerHealth:
         if self._url is None:
             return ""
         try:
-            is_healthy = await asyncio.wait_for(asyncio.to_thread(_is_healthy, self._url), _TIMEOUT_S)
+            # Not `wait_for`: in Python 3.11, it ignores a cancellation that arrives together with the result.
+            async with asyncio.timeout(_TIMEOUT_S):
+                is_healthy = await asyncio.to_thread(_is_healthy, self._url)
         except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
             if isinstance(error, HTTPError):
                 error.close()

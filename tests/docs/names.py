@@ -94,7 +94,7 @@ ELSEWHERE = {
     "include_deferred",  # an attribute of Airflow's pools
     "lock.output",  # an attribute of Airflow's operators
     *("max_consecutive_failed_dag_runs", "on_skipped_callback"),  # arguments of Airflow
-    "logging_level",  # a setting of Airflow
+    *("enable_health_check", "logging_level"),  # settings of Airflow
     "max_active_runs",
     "on_failure_fail_dagrun",
     "start_from_trigger",  # an attribute in Airflow

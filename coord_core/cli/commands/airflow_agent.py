@@ -5,11 +5,11 @@ This process is the candidate, under the deployment's name.  The sensors in the 
 
 Rule: only a signal, or a cluster that refuses the agent, ends this process.  While the cluster does not answer, the agent tries
 again.  After a lost session, it joins the group and the election again.  While the scheduler is unhealthy, it is no
-candidate (`airflow_health`), but it keeps its name and stays in the group.
+candidate (`airflow_health`), and leaves the name to the agent of another scheduler.  It stays in the group.
 
 The deployment's name is a lock below the election.  The agent is a candidate in the session that holds this lock, so it loses both
-at the same moment.  Two agents with the same name are never candidates at the same time; otherwise the sensors of both deployments
-would pass.
+at the same moment.  It releases the lock only when the cluster has confirmed that it is no candidate.  So two agents with the same
+name are never candidates at the same time; otherwise the sensors of both deployments would pass.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ from coord_core.cli.settings import Settings, pass_settings
 from coord_core.cli.supervisor.hooks import HOOK, Hooks
 from coord_core.cli.supervisor.leased_command import Signals
 from coord_core.client.operators.airflow_claims import ClaimsStart, record_start
-from coord_core.errors import CoordError, LostError, OutcomeUnknown, RetryableError
+from coord_core.errors import CoordError, LostError, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.protocol.base import LABEL_BYTES_MAX
 from coord_core.server.systemd import notify_systemd
 
@@ -45,6 +45,8 @@ T = TypeVar("T")
 
 #: Seconds between two tries while the cluster refuses or does not answer.
 _RETRY_DELAY_S = 1.0
+#: The most candidates that the cluster lists.
+_CANDIDATES_MAX = 1000
 #: The default `min_remaining` of a `LeaderSensor`, in seconds.
 _MIN_REMAINING_S = 30.0
 
@@ -103,7 +105,7 @@ def airflow_agent(
 ) -> int:
     """Let one of several Airflow deployments run the DAGs.
 
-    Run one agent beside the scheduler of each deployment.  The agents elect a deployment, and a LeaderSensor in each DAG checks
+    Run one agent beside each scheduler of each deployment.  The agents elect a deployment, and a LeaderSensor in each DAG checks
     which one leads.
 
     On SIGTERM, the agent runs --on-lost to its end and resigns, and another deployment leads at once.  If the agent is killed,
@@ -112,7 +114,8 @@ def airflow_agent(
     While Airflow's scheduler is unhealthy, the agent resigns in the same way.  It is a candidate again afterwards.  Without a
     health URL, the agent cannot check the scheduler, and prints a warning.
 
-    Each deployment needs its own name.  If another agent already has the name, this one reports that on stderr and waits.
+    Each deployment needs its own name, which all its agents use.  If another agent has the name, this one reports that on stderr.
+    It waits until that agent stops, or resigns because its scheduler is unhealthy.
 
     With systemd, use Type=notify.  The agent reports that it is ready also while it waits for the cluster or for its name.
     """
@@ -186,7 +189,7 @@ async def _run_agent(participation: Participation, on_elected: str | None, on_lo
 
 
 async def _participate_in_election(participation: Participation, client: "AsyncClient", hooks: Hooks) -> None:
-    """Join the group and, once the agent has the deployment's name, the election.  Repeat this after each lost session."""
+    """Join the group, and be a candidate while the scheduler is healthy.  Start again after each lost session."""
 
     async def elected(epoch: int) -> None:
         notify_systemd(f"STATUS={participation.member} leads {participation.election}, epoch {epoch}")
@@ -198,18 +201,28 @@ async def _participate_in_election(participation: Participation, client: "AsyncC
         await hooks.lost()
 
     async def campaign_while_healthy(election: "AsyncDistributedLeaderElection") -> None:
-        report = partial(_report_waiting, participation)
+        notify_systemd(f"STATUS={participation.member} is a candidate in {participation.election}")
+        await _retry_until_answered(participation, partial(election.on_election, elected, lost))
+        participation.settings.note(f"coord: {participation.member} is a candidate in {participation.election}")
+        notify_systemd("READY=1")
+        report(f"{await participation.health.wait_unhealthy(report)}; resigning")
+        await lost()  # run the --on-lost hook before another agent becomes the leader
+
+    async def withdraw(election: "AsyncDistributedLeaderElection") -> None:
+        await _retry_until_answered(participation, election.resign)
+        await lost()  # the agent may have lost its session, or been elected just before it resigned
+        await _wait_resigned(participation, client, election)
+        await _release_name_lock(name)
+
+    async def take_turns(election: "AsyncDistributedLeaderElection") -> None:
         while True:
             await participation.health.wait_healthy(report)
-            notify_systemd(f"STATUS={participation.member} is a candidate in {participation.election}")
-            await _retry_until_answered(participation, partial(election.on_election, elected, lost))
-            participation.settings.note(f"coord: {participation.member} is a candidate in {participation.election}")
-            notify_systemd("READY=1")
-            report(f"{await participation.health.wait_unhealthy(report)}; resigning")
-            await lost()  # run the --on-lost hook before another deployment becomes the leader
-            await _retry_until_answered(participation, election.resign)
-            await lost()  # run the --on-lost hook again, in case the agent was elected just before it resigned
+            await _retry_until_answered(participation, partial(_acquire_name_lock, participation, name))
+            if await participation.health.is_still_healthy(report):  # the wait for the name can take days
+                await campaign_while_healthy(election)
+            await withdraw(election)
 
+    report = partial(_report_waiting, participation)
     name = client.lock(f"{participation.election}/{quote(participation.member, safe='')}")
     while True:
         election = client.election(participation.election)
@@ -217,13 +230,11 @@ async def _participate_in_election(participation: Participation, client: "AsyncC
             member = await _retry_until_answered(
                 participation, lambda: client.group(participation.group).join(participation.member.encode(), timeout=0)
             )
-            await _retry_until_answered(participation, lambda: _acquire_name_lock(participation, name))
-            await _run_until_first_completes(member.wait_gone(), campaign_while_healthy(election))
+            await _run_until_first_completes(member.wait_gone(), take_turns(election))
         except LostError as error:
-            _report_waiting(participation, f"{error.message}; trying again")
+            report(f"{error.message}; trying again")
         # Resign, because the client would otherwise campaign again, even without the lock on the deployment's name.
-        await _retry_until_answered(participation, election.resign)
-        await lost()
+        await withdraw(election)
 
 
 async def _record_first_leader(participation: Participation, client: "AsyncClient") -> None:
@@ -249,17 +260,38 @@ async def _run_until_first_completes(*calls: Coroutine[Any, Any, Any]) -> None:
 async def _acquire_name_lock(participation: Participation, name: "AsyncDistributedLock") -> None:
     """Return when this session has the name.
 
-    The holder may be an earlier agent of this deployment that is stopping, or that was killed and whose lease has not ended yet.
+    The holder may be the agent of another scheduler.  Or it is an earlier agent that is stopping, or that was killed and whose
+    lease has not ended yet.
     """
-    if name.is_held_locally() or await name.try_acquire() is not None:
+    if await name.try_acquire() is not None:
         return
     holder = await name.holder()
     if holder is not None:
         where = f"on {holder.owner.host}, process {holder.owner.pid}"
-        _report_waiting(
-            participation, f"another agent has the name {participation.member}, {where}; this one waits until that one is gone"
-        )
+        _report_waiting(participation, f"another agent has the name {participation.member}, {where}; this one waits for the name")
     await name.acquire()
+
+
+async def _release_name_lock(name: "AsyncDistributedLock") -> None:
+    """Release the name if this agent has it.  After an unknown outcome, the client keeps sending the release."""
+    with contextlib.suppress(NotHolder, LostError, OutcomeUnknown):
+        await name.release()
+
+
+async def _wait_resigned(participation: Participation, client: "AsyncClient", election: "AsyncDistributedLeaderElection") -> None:
+    """Return when the cluster has no candidate in this session.
+
+    That `resign` has returned is no proof: after an unknown outcome or a cancellation, the next call returns at once.
+    """
+
+    async def is_candidate() -> bool:
+        waiting = await election.candidates(_CANDIDATES_MAX)
+        leader = await election.leader()  # read it last, because a candidate may be elected between the two reads
+        return any(each.session == client.session.session_id for each in (*waiting, leader) if each is not None)
+
+    while await _retry_until_answered(participation, is_candidate):
+        _report_waiting(participation, "the cluster has not confirmed the resignation; this agent keeps its name until then")
+        await asyncio.sleep(_RETRY_DELAY_S)
 
 
 async def _retry_until_answered(participation: Participation, call: Callable[[], Coroutine[Any, Any, T]]) -> T:

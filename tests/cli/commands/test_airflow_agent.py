@@ -1,5 +1,6 @@
 """`coord airflow-agent` with a real cluster: readers find the deployment whose agent leads."""
 
+import asyncio
 import json
 import os
 import signal
@@ -221,6 +222,30 @@ def test_agent_resigns_while_its_scheduler_is_unhealthy(cluster: Dev, client: Cl
         until(lambda: said.read_text() == "up\ndown\nup\n", what="the first leading again")
 
 
+@pytest.mark.more
+def test_agent_of_a_second_scheduler_leads_after_the_first_has_run_its_hook(
+    cluster: Dev, client: Client, airflow: Airflow, tmp_path: Path
+) -> None:
+    """The first agent stays in the group, and waits for the name when its scheduler has recovered."""
+    said, name = tmp_path / "said", client.lock("/a/two/eu")
+    airflow.answers = [(200, b"")]
+    health = ("--health-url", airflow.url, "--health-interval", "50ms")
+    with agent(cluster, "/a/two", "eu", *health, "--on-lost", f"sh -c 'echo down >> {said}'") as first:
+        until(lambda: leading_pid(client, "/a/two") == first.pid, what="the first leading")
+        with agent(cluster, "/a/two", "eu", "--on-elected", f"sh -c 'echo up >> {said}'") as second:
+            until(name.waiters, what="the second waiting")
+            airflow.answers = [(503, b"")]
+            until(lambda: said.exists() and said.read_text() == "down\nup\n", what="both hooks")
+            assert leading_pid(client, "/a/two") == second.pid
+            assert len(client.group("/a/two/up").members()) == 2
+            airflow.answers = [(200, b"")]
+            until(name.waiters, what="the first waiting")
+            assert not client.election("/a/two").candidates()
+            first.terminate()
+            assert first.wait(TIMEOUT_S) == Exit.OK
+            assert leading_pid(client, "/a/two") == second.pid
+
+
 def stderr_until_elected(cluster: Dev, client: Client, variables: dict[str, str], *options: str) -> str:
     """Run an agent with only these variables of Airflow until it leads, and return its messages."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("AIRFLOW")}
@@ -280,6 +305,19 @@ async def test_health_url_from_the_environment_is_ignored_until_its_first_health
     await health.wait_healthy(said.append)
     assert "502" in await health.wait_unhealthy(said.append)
     assert len(said) == 1
+
+
+async def test_health_check_is_cancelled_even_as_its_response_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the agent would ignore SIGTERM, or stay a candidate after it has lost its name with its session."""
+
+    async def respond(*_: Any) -> bool:
+        asyncio.get_running_loop().call_soon(waiting.cancel)
+        return False
+
+    monkeypatch.setattr(asyncio, "to_thread", respond)
+    waiting = asyncio.create_task(SchedulerHealth("unused", 0, is_given=True).wait_unhealthy(print))
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
 
 
 def test_health_url_follows_the_settings_of_airflow() -> None:
