@@ -32,6 +32,7 @@ from tests.support.tiers import more
 
 #: Public classes of providers that coord knows by their names.
 OPERATORS = {
+    "ApprovalOperator": "airflow.providers.standard.operators.hitl",
     "BashOperator": "airflow.providers.standard.operators.bash",
     "HITLOperator": "airflow.providers.standard.operators.hitl",
     "_StubOperator": "airflow.providers.standard.decorators.stub",

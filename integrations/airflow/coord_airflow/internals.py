@@ -80,6 +80,15 @@ def is_a(kind: type, *names: str) -> bool:
     return any(each.__name__ in names for each in kind.__mro__)
 
 
+def is_plain_approval(kind: type) -> bool:
+    """Return whether a class runs the code of Airflow's `ApprovalOperator`.  A subclass with its own code may skip any task."""
+    if not is_a(kind, "ApprovalOperator"):
+        return False
+    from airflow.providers.standard.operators.hitl import ApprovalOperator  # slow to import
+
+    return all(getattr(kind, name, None) is getattr(ApprovalOperator, name) for name in ("execute", "execute_complete"))
+
+
 def setting_of(timetable: Any, name: str) -> Any:
     """Return the `delta` or the `expression` of a timetable, or None.  They are private outside of Airflow's SDK."""
     return getattr(timetable, name, None) or getattr(timetable, f"_{name}", None)

@@ -16,7 +16,7 @@ from coord_airflow.default_args import FOR_SECTIONS, inheriting_little
 from coord_airflow.internals import lookup
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator
-from coord_airflow.runs.shape import can_skip_others, takes
+from coord_airflow.runs.shape import can_skip_others, can_skip_teardowns, takes
 from coord_airflow.session import QUARANTINE_S, Seconds
 from coord_core.aliases import released_names
 from coord_core.errors import InvalidRequest
@@ -134,7 +134,7 @@ class LockedSection(lookup("DependencyMixin")):  # type: ignore[misc]
         # Airflow allows only the trigger rule ALL_SUCCESS after a setup.
         self._locks[-1] >> [task for task in _root_tasks(created) if task.trigger_rule == TriggerRule.ALL_SUCCESS]
         # Leave out branch tasks, which would skip the teardown.
-        for last in _leaf_tasks([task for task in created if not can_skip_others(task)]):
+        for last in _leaf_tasks([task for task in created if not can_skip_teardowns(task)]):
             last >> self._unlocks
 
     # --- methods that Airflow calls for `>>` --------------------------------------------------------------------------------------

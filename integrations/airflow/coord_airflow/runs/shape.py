@@ -15,7 +15,7 @@ from airflow.sdk import XComArg
 
 from coord_airflow.compat import AIRFLOW
 from coord_airflow.hold_limit import HoldLimit
-from coord_airflow.internals import is_a, lookup
+from coord_airflow.internals import is_a, is_plain_approval, lookup
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +98,13 @@ def releases(task: Any) -> str | None:
 
 
 def can_skip_others(task: Any) -> bool:
-    """Return whether a task is a branch or a short circuit."""
+    """Return whether a task is a branch, a short circuit or an approval."""
     return is_a(task.operator_class, "SkipMixin")
+
+
+def can_skip_teardowns(task: Any) -> bool:
+    """Return whether a task may skip a teardown directly after it.  A rejected approval skips only other tasks."""
+    return can_skip_others(task) and not is_plain_approval(task.operator_class)
 
 
 def mapped_group(task: Any) -> str | None:
