@@ -7,6 +7,7 @@ This module does not load the blocking client.  It does load the async one, so A
 
 # ruff: noqa: I001 -- sorted by reason
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +47,17 @@ if TYPE_CHECKING:
 def core_of(client: AsyncClient) -> "Core":
     """Return the inside of a client, for queries and commands that have no public method."""
     return client._core
+
+
+def keep_places_for_hand_off(client: AsyncClient) -> None:
+    """Once the current asyncio task is cancelled, let the client's cancelled calls keep their places in queues.
+
+    That task must then hand off the session, or close the client.  It could not protect the calls itself: at its end, `asyncio.run`
+    cancels all tasks, also shielded ones.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    client._core.driver().is_leaving = lambda: task.cancelling() > 0
 
 
 def gather(client: "Client", calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pkgutil import resolve_name
 from typing import Any
 
@@ -13,6 +13,9 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.session import TaskSession
 from coord_airflow.triggers.base import SessionTrigger
+
+import coord_core
+from tests.support.waiting import until_async
 
 TASK = TaskSession("/airflow/a-task", 1, "a", "a task")
 
@@ -78,3 +81,24 @@ def take_lock(session: TaskSession = TASK, **options: Any) -> dict[str, Any]:
         taken = LockSensor(task_id="t", lock="/orders", **options).take(client, session, 0)
     assert taken is not None
     return taken
+
+
+def run_until_shutdown(trigger: BaseTrigger, condition: Callable[[], Any], what: str) -> None:
+    """Run a trigger until `condition()` is true.  Then end as a triggerer does after SIGTERM: `asyncio.run` cancels all tasks."""
+
+    async def main() -> None:
+        triggerer = Triggerer(trigger)
+        await until_async(condition, what, in_thread=True)
+        assert triggerer.is_pending
+
+    asyncio.run(main())
+
+
+def kept_s(client: coord_core.Client, label: str) -> float:
+    """Return for how long a session without a process is kept."""
+    rows = [row.detached for row in client.list_sessions().rows if row.owner is not None and row.owner.label == label]
+    return max((row.held_ms / 1000 for row in rows if row is not None and row.held_ms is not None), default=0)
+
+
+def has_session(client: coord_core.Client, label: str) -> bool:
+    return any(row.owner is not None and row.owner.label == label for row in client.list_sessions().rows)

@@ -113,6 +113,8 @@ class Driver:
         #: This future is done when the session has nothing more to do after `close`.
         self.finished: asyncio.Future[None] = self.loop.create_future()
         self.is_handing_off = False
+        #: Returns whether the session is about to be handed off or closed.  Then a cancelled call stays in its queue.
+        self.is_leaving: Callable[[], bool] = lambda: False
         #: This future is completed, and replaced, after every flush that changed the state or failed to reach a node.
         self.progress: asyncio.Future[None] = self.loop.create_future()
         self._futures: dict[CallId, asyncio.Future[Any]] = {}
@@ -271,6 +273,8 @@ class Driver:
 
         Returns the outcome that the caller has missed, if any.
         """
+        if self.is_leaving():
+            return None  # The next process of the session inherits the place or the grant.
         got = self._unclaimed.pop(call, None)
         if self._futures.pop(call, None) is not None:
             self.session.cancel(call, clock_ms())

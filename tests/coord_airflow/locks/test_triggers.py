@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
+from coord_airflow.compat import TaskDeferred
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.operators.lock import LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.operators.semaphore import ReleaseSemaphoreOperator
@@ -24,7 +25,7 @@ from coord_airflow.triggers.semaphore import SemaphoreKeeperTrigger
 import coord_core
 from coord_core.testing.real_cluster import RealCluster
 from tests.coord_airflow.lock_tasks import task_context
-from tests.coord_airflow.triggerer import TASK, Triggerer, take_lock
+from tests.coord_airflow.triggerer import TASK, Triggerer, has_session, kept_s, take_lock
 from tests.support.databases.selected_engine import new_engine
 from tests.support.waiting import until_async
 
@@ -46,16 +47,6 @@ def wait_for_lock(session: TaskSession = TASK) -> Triggerer:
 
 def waiting(client: coord_core.Client) -> list[str]:
     return [waiter.owner.label for waiter in client.lock("/orders").waiters()]
-
-
-def kept_s(client: coord_core.Client, label: str) -> float:
-    """Return for how long a session without a process is kept."""
-    rows = [row.detached for row in client.list_sessions().rows if row.owner is not None and row.owner.label == label]
-    return max((row.held_ms / 1000 for row in rows if row is not None and row.held_ms is not None), default=0)
-
-
-def has_session(client: coord_core.Client, label: str) -> bool:
-    return any(row.owner is not None and row.owner.label == label for row in client.list_sessions().rows)
 
 
 async def test_cancelled_trigger_still_reads_airflows_response(monkeypatch: pytest.MonkeyPatch):
@@ -121,7 +112,7 @@ async def test_leader_trigger_falls_back_to_polling_if_another_trigger_takes_its
 
     Otherwise the others would wait until they time out.
     """
-    monkeypatch.setattr("coord_airflow.triggers.leader._SHARED_SESSION_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr("coord_airflow.triggers.base._REPLACED_WAIT_S", 0)
     election = client.election("/turn")
     await asyncio.to_thread(election.enter)
 
@@ -212,7 +203,30 @@ async def test_lock_keeper_ends_when_all_tasks_except_other_keepers_have_ended(
     states["load"] = "success"
     event = await keeper.event()
     assert 0 < kept_s(client, "marked") <= 60
-    await asyncio.to_thread(LockKeeperOperator(task_id="keep", held=held).execute_complete, task_context(), event)
+    operator = LockKeeperOperator(task_id="keep", held=held)
+    operator._keepers = ["keep_2"]
+    await asyncio.to_thread(operator.execute_complete, task_context(task_id="keep"), event)
+
+
+async def test_lock_keeper_counts_tasks_that_start_and_end_between_two_polls(
+    client: coord_core.Client, monkeypatch: pytest.MonkeyPatch
+):
+    polls = [["success"] * ended + ["scheduled"] for ended in (1, 2, 3, 3)]
+    monkeypatch.setattr("coord_airflow.triggers.keeper.other_states", lambda *_: polls.pop(0))
+    monkeypatch.setattr("coord_airflow.triggers.keeper._POLL_INTERVAL_S", 0)
+    held = await asyncio.to_thread(take_lock)
+    keeper = Triggerer(LockKeeperTrigger(**held, handoff_ttl=0), task_context(task_id="keep")["ti"])
+    assert await keeper.event() == {"is_last": True}
+    assert polls == [], "it ends at the first poll that shows no progress"
+
+
+@pytest.mark.parametrize("state", ["queued", "running", "deferred", "up_for_reschedule"])
+def test_lock_keeper_goes_on_if_a_task_works_again_after_a_pause(
+    client: coord_core.Client, monkeypatch: pytest.MonkeyPatch, state: str
+):
+    monkeypatch.setattr("coord_airflow.triggers.keeper.other_states", lambda *_: ["success", state])
+    with pytest.raises(TaskDeferred):
+        LockKeeperOperator(task_id="keep", held=take_lock()).execute_complete(task_context(), {"is_last": True})
 
 
 async def test_run_keeps_its_lock_when_a_user_ends_the_lock_keeper_task(client: coord_core.Client):

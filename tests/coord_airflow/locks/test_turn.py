@@ -7,33 +7,20 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from airflow.sdk import DAG, BaseOperator
 from coord_airflow.compat import AirflowRescheduleException, AirflowSensorTimeout, AirflowSkipException, TaskDeferred
 from coord_airflow.holding import HELD
 from coord_airflow.operators.lock import ReleaseLockOperator
 from coord_airflow.runs.lease import Lease, is_usable
 from coord_airflow.runs.run_lock import RunLock, RunLocks, turn_path
 from coord_airflow.sensors.holding import Wait
-from coord_airflow.sensors.lock import LockSensor
 
 import coord_core
 from coord_core.errors import Unavailable
 from tests.coord_airflow.lock_tasks import task_context
 from tests.coord_airflow.locks.interventions import left_s
+from tests.coord_airflow.locks.section_sensor import sensor_before
 from tests.coord_airflow.triggerer import Triggerer
 from tests.support.waiting import until_async
-
-
-def sensor_before(state: str | None = "running", rule: str = "all_success", **options: Any) -> tuple[LockSensor, Any]:
-    """Return a sensor and its context.  The first instance of the task after it has this state and trigger rule."""
-    with DAG("d", schedule=None) as dag:
-        sensor = LockSensor(task_id="t", lock="/orders", **options)
-        sensor >> BaseOperator(task_id="load", trigger_rule=rule) >> ReleaseLockOperator(task_id="unlock", held=sensor.output)
-    context = task_context(get_task_states=lambda **_: {"r": {"t": "running", "load_0": state}}, xcom_pull=lambda *_, **__: None)
-    context |= {"dag": dag, "dag_run": task_context(start_date=None)["ti"]}
-    sensor.pre_execute(context)
-    sensor.is_guarded = True
-    return sensor, context
 
 
 def lock_of(context: Any, task_id: str) -> RunLock:

@@ -336,10 +336,9 @@ class LeaderSensor(HoldLimit, Interruptible):
         try:
             answer = asyncio.run(self._check_in_cluster(hook, check, session, keep_s))
         except LostError as error:
-            if isinstance(error, Superseded) and self.scope == "task":
-                # A later attempt of this task has taken over the session.  With the scope "dag_run", another sensor of the run has
-                # taken it, and the code below tries again.
-                raise
+            if isinstance(error, Superseded) and self.scope == "task" and error.details.get("by") != "process":
+                raise  # A later attempt of this task is running.
+            # If another process has the session, it is another sensor of the run, or a late copy of the trigger.
             self.log.warning("%s; trying again", error)
             return None
         except (RetryableError, OutcomeUnknown) as error:

@@ -8,7 +8,8 @@ A subclass defines in `wait` what it waits for.  The base class does the rest:
     the triggerer stops or moves it     hands the session off for `ttl`, with its locks and its place in the queue
     the triggerer is killed             the same, through the lease
     a user ends or clears the task      closes the session: releases the locks and leaves the queue
-    another process took the session    sends nothing: that process sends the event, and Airflow will cancel this trigger
+    another process took the session    waits for Airflow to cancel it.  If that does not happen, sends an event with the reason
+    the task has ended already          the same, without taking the session: a stalled triggerer has started this copy late
 
 Rule: an event proves nothing, because it may be late or arrive twice.  The worker takes over the session and checks
 (`sensors.base`).
@@ -23,12 +24,15 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, TypeVar
 
 from airflow.triggers.base import BaseTrigger, TriggerEvent
+from asgiref.sync import sync_to_async
 
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.internals import lookup
+from coord_airflow.runs.states import ENDED
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, TaskSession, is_foreign
 from coord_core import AsyncClient, CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
-from coord_core.client.for_plugins import core_of
-from coord_core.text import escape_log
+from coord_core.client.for_plugins import core_of, keep_places_for_hand_off
+from coord_core.text import escape_log, escaped
 
 _T = TypeVar("_T")
 logger = logging.getLogger(__name__)
@@ -36,6 +40,8 @@ escape_log(__name__)
 
 #: Seconds between two tries while the cluster refuses or does not answer.
 RETRY_DELAY_S = 1.0
+#: Seconds for which a trigger without its session waits to be cancelled.  Airflow usually cancels a second copy within 2 s.
+_REPLACED_WAIT_S = 30.0
 
 
 class ChangeLogger:
@@ -92,8 +98,13 @@ class SessionTrigger(BaseTrigger):
         if is_foreign(session.label):
             yield TriggerEvent({"deadline": self.deadline, "lost": "the session belongs to another deployment"})
             return
+        if await self._is_late_copy():
+            await self.replaced()
+            yield TriggerEvent({"deadline": self.deadline, "lost": "the task had ended when its trigger started"})
+            return
         client = self._client = await self.hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
-        # A separate asyncio task, because cancelling this one must not give up the place in the queue.
+        keep_places_for_hand_off(client)
+        # A separate asyncio task, because the timeout below must not cancel it.
         self._waiting = asyncio.create_task(self._retry_until_answered(lambda: self.wait(client, self._remaining_s())))
         left_s = self._remaining_s()
         # The cluster ends the wait at the deadline.  This timeout applies if the cluster does not answer.
@@ -103,7 +114,8 @@ class SessionTrigger(BaseTrigger):
             if self._waiting.done() and self._waiting.result():
                 await self._retry_until_answered(lambda: client.hand_off(self.handoff_ttl))
                 self.handed_off()
-        except Superseded:
+        except Superseded as error:
+            lost = error.message
             await client.close()
             await self.replaced()
         except LostError as error:
@@ -115,9 +127,14 @@ class SessionTrigger(BaseTrigger):
         """Called when the session has acquired what the task waits for, before the event is sent."""
 
     async def replaced(self) -> None:
-        """Another process has the session and will send the event: wait until the triggerer cancels this trigger."""
-        self.log.info("another process continues this task; this trigger waits to be cancelled")
-        await asyncio.Event().wait()
+        """Another process has taken the session: give Airflow time to cancel this trigger, before it sends its event.
+
+        Airflow may have cancelled the other copy instead.  That one has handed the session off for `ttl`, so a worker must continue
+        the task well before then.
+        """
+        wait_s = min(_REPLACED_WAIT_S, self.ttl / 4)
+        self.log.info("another process has continued this task; unless Airflow cancels this trigger, it fires in %g s", wait_s)
+        await asyncio.sleep(wait_s)
 
     async def on_kill(self) -> None:
         """Close the session.  This has no effect if another process or a later attempt has taken it over."""
@@ -127,13 +144,34 @@ class SessionTrigger(BaseTrigger):
     async def cleanup(self) -> None:
         """Hand the session off to the next triggerer.  After an event or `on_kill` there is nothing left to do."""
         client, waiting = self._client, self._waiting
-        if client is not None and not core_of(client).is_over():
-            with contextlib.suppress(CoordError):
-                await client.hand_off(self.ttl)
+        if client is None or waiting is None:
+            return
+        try:
+            if not core_of(client).is_over():
+                with contextlib.suppress(CoordError):
+                    await client.hand_off(self.ttl)
+        finally:  # Airflow can cancel the trigger a second time.
             await client.abandon()
-        if waiting is not None:
             waiting.cancel()
             await asyncio.gather(waiting, return_exceptions=True)
+
+    async def _is_late_copy(self) -> bool:
+        """Return whether the task has ended without this copy.  Its session may hold a lock for the next tasks by now."""
+        return await self._read_task_state() in ENDED
+
+    async def _read_task_state(self) -> str | None:
+        """Return the state of the trigger's task, or None if Airflow does not report one."""
+        ti: Any = self.task_instance
+        if ti is None:
+            return None
+        which = {"dag_id": ti.dag_id, "run_ids": [ti.run_id], "task_ids": [ti.task_id], "map_index": ti.map_index}
+        try:
+            # Shielded for the same reason as in `CoordHook._aurl`.
+            states = await asyncio.shield(sync_to_async(lookup("RuntimeTaskInstance").get_task_states)(**which))
+        except Exception as error:  # noqa: BLE001 -- Airflow has several errors for this
+            logger.warning("could not ask Airflow for the state of %s: %s", ti.task_id, escaped(str(error)))
+            return None
+        return next(iter(states.get(ti.run_id, {}).values()), None)
 
     def _remaining_s(self) -> float | None:
         return None if self.deadline is None else max(0.0, self.deadline - time.time())

@@ -18,8 +18,6 @@ from coord_core import AsyncClient, AsyncWatch, LostError, OutcomeUnknown, Retry
 
 #: Seconds between two checks of leases and claims.  The cluster reports a new leader at once.
 _POLL_INTERVAL_S = 5.0
-#: Seconds between two checks of a task while another task of the same run waits in the shared session.
-_SHARED_SESSION_POLL_INTERVAL_S = 30.0
 
 
 class LeaderTrigger(BaseTrigger):
@@ -124,7 +122,8 @@ async def _wait_for_leader_change(leaders: "AsyncWatch[Any]", timeout_s: float) 
 class CandidateTrigger(SessionTrigger):
     """Sends its event when the session leads `election`.
 
-    `shared`: the session belongs to a DAG run, and several tasks of the run may wait in it.
+    `shared`: the session belongs to a DAG run, and several tasks of the run may wait in it.  They take it from each other, so each
+    is `replaced` in turn, and its worker checks again.
     """
 
     def __init__(self, *, election: str, shared: bool, **common: Any) -> None:
@@ -138,9 +137,3 @@ class CandidateTrigger(SessionTrigger):
     async def wait(self, client: AsyncClient, timeout: float | None) -> bool:
         candidacy = await client.election(self.election).enter()
         return await candidacy.wait_elected(timeout) is not None
-
-    async def replaced(self) -> None:
-        """If another task of the run has taken the session, send an event every 30 s, so that this task's worker checks too."""
-        if not self.shared:
-            await super().replaced()
-        await asyncio.sleep(_SHARED_SESSION_POLL_INTERVAL_S)

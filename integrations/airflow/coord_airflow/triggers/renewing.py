@@ -57,7 +57,8 @@ class RenewingTrigger(BaseTrigger):
             async for event in self._inner.run():
                 yield event
         except asyncio.CancelledError:
-            if not renewing.done():
+            # No lease is lost.  A triggerer that shuts down cancels all asyncio tasks, so `renewing` can have ended first.
+            if not renewing.done() or renewing.cancelled():
                 raise
             task.uncancel()
             await self.on_kill()
