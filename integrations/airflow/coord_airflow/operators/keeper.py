@@ -71,9 +71,9 @@ class KeeperOperator(HoldLimit):
 
     def _has_other_active_task(self, ti: Any) -> bool:
         """Return whether another task works again.  If the DAG was paused, the event is as old as that pause."""
-        from coord_airflow.triggers.keeper import other_states
+        from coord_airflow.triggers.keeper import is_working, other_states
 
-        return any(state in ("queued", "running") for state in other_states(ti.dag_id, ti.run_id, [ti.task_id, *self._keepers]))
+        return any(map(is_working, other_states(ti.dag_id, ti.run_id, [ti.task_id, *self._keepers])))
 
     def _is_resource_held(self) -> bool:
         """Return whether the lock or permits are still held.  If the cluster does not answer, assume that they are."""

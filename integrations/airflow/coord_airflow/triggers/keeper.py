@@ -68,13 +68,15 @@ class KeeperTrigger(SessionTrigger):
 
     async def _wait_for_other_tasks(self) -> None:
         """Return when no other task of the DAG run needs the lock.  It must not delay the renewals: Airflow may answer late."""
-        worked_s = time.monotonic()
+        worked_s, ended_before = time.monotonic(), 0
         while True:
             states = await self._other_task_states()
-            if states and all(state in ENDED for state in states):
+            ended = sum(state in ENDED for state in states)
+            if states and ended == len(states):
                 return
-            if not states or any(state not in (*ENDED, *_IDLE_STATES) for state in states):
-                worked_s = time.monotonic()
+            # A short task can start and end between two polls.
+            if not states or any(map(is_working, states)) or ended != ended_before:
+                worked_s, ended_before = time.monotonic(), ended
             elif time.monotonic() >= worked_s + self.handoff_ttl:
                 self.log.warning("no task works, perhaps because the DAG is paused: the keeper ends")
                 return
@@ -102,6 +104,11 @@ class KeeperTrigger(SessionTrigger):
             await asyncio.to_thread(lease.extend)
         except CoordError as error:
             self.log.warning("could not renew what %s holds: %s", escaped(self.session.get("label", "")), escaped(str(error)))
+
+
+def is_working(state: str | None) -> bool:
+    """Return whether Airflow has queued a task in this state, and it has not ended."""
+    return state not in (*ENDED, *_IDLE_STATES)
 
 
 def other_states(dag_id: str, run_id: str, task_ids: list[str]) -> list[str | None]:
