@@ -49,6 +49,8 @@ HOOK_TESTS = [f"tests/coord_airflow/{name}.py" for name in ("test_connection", "
 SLOW_AIRFLOW_TESTS = [
     f"tests/coord_airflow/{name}.py" for name in ("test_testing_page", "deployment/test_stub", "locks/test_child_process")
 ]
+#: The tests that need Airflow's providers for Celery and PostgreSQL.
+CELERY_EXECUTOR_TESTS = [f"tests/coord_airflow/deployment/test_{name}.py" for name in ("celery_executor", "high_availability")]
 #: The tests that are most affected by the packages of MWAA: the event loop, click and msgspec.
 MWAA_TESTS = [
     "tests/cli/test_main.py",
@@ -192,13 +194,11 @@ def airflow_previous() -> None:
 
 
 def airflow_celery() -> None:
-    """Run the Airflow demo and a section with the CeleryExecutor, Redis and PostgreSQL; some minutes."""
+    """Test with the CeleryExecutor, Redis and PostgreSQL, also with two schedulers and two triggerers; a quarter of an hour."""
     deps.install(deps.QUICK | deps.POSTGRESQL)
     providers = ["--requirement", str(PINS / "airflow-celery.in")]
     install(BUILD / "airflow-celery", PINS / "airflow-celery.txt", "airflow,dev", providers)
-    _run_tests(
-        BUILD / "airflow-celery", "slow", "--capture=no", "tests/coord_airflow/deployment/test_celery_executor.py", *sys.argv[2:]
-    )
+    _run_tests(BUILD / "airflow-celery", "slow", "--capture=no", *CELERY_EXECUTOR_TESTS, *sys.argv[2:])
 
 
 if __name__ == "__main__":

@@ -16,6 +16,8 @@ from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
+import sqlalchemy as sa
+
 from coord_core.server.ports import reserve
 from examples.airflow.servers import WORKER, Servers
 from tests.support.databases.servers import postgresql
@@ -23,6 +25,8 @@ from tests.support.programs import program
 from tests.support.waiting import until
 
 _COMPONENTS = ("api-server", "scheduler", "dag-processor", "triggerer")
+#: Airflow's commands, where they differ from the component's name.  A log server would listen on all addresses of the machine.
+_COMMANDS = {"scheduler": ("scheduler", "--skip-serve-logs"), "triggerer": ("triggerer", "--skip-serve-logs"), "worker": WORKER}
 _AIRFLOW = (sys.executable, "-m", "airflow")
 COORD = str(Path(sys.executable).with_name("coord"))
 _STARTUP_TIMEOUT_S = 180.0
@@ -37,8 +41,8 @@ class Stack:
     def __init__(self, home: Path, parallelism: int = 2, servers: Servers | None = None) -> None:
         """`servers`: use them with the CeleryExecutor, and run the component "worker"."""
         # Airflow cannot use ports that the kernel picks.
-        self._ports = [reserve("127.0.0.1") for _ in range(3)]
-        port, *log_ports = (each.getsockname()[1] for each in self._ports)
+        self._port = reserve("127.0.0.1")
+        port = self._port.getsockname()[1]
         self._home = home
         self.api = f"http://127.0.0.1:{port}"
         self._running: dict[str, subprocess.Popen[bytes]] = {}
@@ -61,8 +65,6 @@ class Stack:
             "AIRFLOW__DAG_PROCESSOR__REFRESH_INTERVAL": "5",
             "AIRFLOW__DAG_PROCESSOR__MIN_FILE_PROCESS_INTERVAL": "60",
             "AIRFLOW__LOGGING__LOGGING_LEVEL": "INFO",
-            "AIRFLOW__LOGGING__WORKER_LOG_SERVER_PORT": str(log_ports[0]),
-            "AIRFLOW__LOGGING__TRIGGER_LOG_SERVER_PORT": str(log_ports[1]),
             "AIRFLOW__TRIGGERER__JOB_HEARTBEAT_SEC": "2",
             "AIRFLOW__TRIGGERER__TRIGGERER_HEALTH_CHECK_THRESHOLD": "8",
         }
@@ -74,16 +76,15 @@ class Stack:
 
     def __enter__(self) -> "Stack":
         with contextlib.ExitStack() as cleanup:
-            for port in self._ports:
-                cleanup.enter_context(port)
+            cleanup.enter_context(self._port)
             if self._servers is None:
                 url = cleanup.enter_context(postgresql()).url
                 self.environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN"] = url
                 self.environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN_ASYNC"] = url.replace("psycopg2", "asyncpg")
             subprocess.run([*_AIRFLOW, "db", "migrate"], env=self.environment, check=True, capture_output=True)
+            cleanup.callback(self._kill_all)
             for name in self._components:
                 self.start(name)
-                cleanup.callback(self.kill, name)
             self._wait_healthy()
             self._cleanup = cleanup.pop_all()
         return self
@@ -93,13 +94,13 @@ class Stack:
             self._check_running()
 
     def start(self, name: str) -> None:
-        """Start a component; its output goes to `home`/NAME.log."""
-        self._spawn(name, *_AIRFLOW, *(WORKER if name == "worker" else (name,)))
+        """Start a component; its output goes to `home`/NAME.log.  A name such as "scheduler 2" starts a further one of its kind."""
+        kind = name.split()[0]
+        self._spawn(name, *_AIRFLOW, *_COMMANDS.get(kind, (kind,)))
 
     def start_agent(self, *options: str) -> None:
         """Start `coord airflow-agent` as the component "agent"."""
         self._spawn("agent", COORD, "airflow-agent", *options)
-        self._cleanup.callback(self.kill, "agent")
 
     def kill(self, name: str) -> None:
         """Kill a component and all its processes with SIGKILL."""
@@ -148,8 +149,17 @@ class Stack:
             finally:
                 # A task fails if the scheduler starts it before the api-server answers.
                 self.start("api-server")
-                until(self._serves_tasks, "the api-server answers", timeout_s=_STARTUP_TIMEOUT_S, poll_s=0.5)
+                self.wait_for_api()
         self._wait_healthy()
+
+    def wait_for_api(self) -> None:
+        until(self._serves_tasks, "the api-server answers", timeout_s=_STARTUP_TIMEOUT_S, poll_s=0.5)
+
+    def query(self, statement: str) -> list[Any]:
+        """Return the rows that a statement reads from Airflow's database."""
+        engine = sa.create_engine(self.environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN"], poolclass=sa.pool.NullPool)
+        with engine.connect() as connection:
+            return list(connection.execute(sa.text(statement)))
 
     def snapshot(self) -> bytes:
         """Return a dump of Airflow's database."""
@@ -176,6 +186,10 @@ class Stack:
     def _spawn(self, name: str, *command: str) -> None:
         with (self._home / f"{name}.log").open("ab") as log:
             self._running[name] = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log, start_new_session=True)
+
+    def _kill_all(self) -> None:
+        for name in reversed(list(self._running)):
+            self.kill(name)
 
     def _run_database_client(self, name: str, *options: str, stdin: bytes = b"") -> bytes:
         url = re.sub(r"\+\w+", "", self.environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN"], count=1)
