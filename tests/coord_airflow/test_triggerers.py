@@ -5,7 +5,9 @@ import random
 import threading
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
@@ -24,7 +26,7 @@ from coord_airflow.triggers.topic import TopicTrigger
 import coord_core
 from tests.coord_airflow.leader.sensors import Scheduled
 from tests.coord_airflow.lock_tasks import task_context
-from tests.coord_airflow.locks.section_sensor import sensor_before
+from tests.coord_airflow.locks.section_sensor import new_sensor, sensor_before
 from tests.coord_airflow.triggerer import TASK, Query, Triggerer, has_session, kept_s, run_until_shutdown, take_lock
 from tests.support.waiting import until, until_async
 
@@ -44,10 +46,14 @@ class Resource:
         handle.acquire()
         return handle.release
 
-    def queue(self) -> list[str]:
-        """Return the labels of the tasks that wait."""
+    def labels(self) -> list[str]:
+        """Return the labels of the sessions that wait."""
         parties = self.client.election("/orders").candidates() if self.kind == "election" else self._handle().waiters()
-        return [party.owner.label.partition(",")[0] for party in parties if party.owner.label.startswith("task")]
+        return [party.owner.label for party in parties]
+
+    def queue(self) -> list[str]:
+        """Return the names of the tasks that wait."""
+        return [label.partition(",")[0] for label in self.labels()]
 
     def label(self, task: int, copy: str = "") -> str:
         """Return a label that shows which copy of a trigger has the session.  Other tests have sessions in the same cluster."""
@@ -78,6 +84,7 @@ def resource(request: pytest.FixtureRequest, client: coord_core.Client) -> Resou
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord_airflow.triggers.base._REPLACED_WAIT_S", 0)
     monkeypatch.setattr(holding, "_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(holding, "_CONNECT_TIMEOUT_S", 60)
 
 
 class Airflow:
@@ -124,7 +131,7 @@ async def start_late_copy(resource: Resource, task: int, copy: str) -> None:
     survivor = await start_copy(resource, task, copy)
     await move_to_another_triggerer(resource, task, f"{copy} late")
     event = await asyncio.wait_for(survivor.event(), 90)
-    assert event["lost"], "the worker must not assume that the task has had its turn"
+    assert event["lost"]
 
 
 FAULTS = [stop_with_sigterm, move_to_another_triggerer, start_late_copy]
@@ -147,6 +154,54 @@ async def test_tasks_get_their_turn_in_order_of_arrival_after_any_faults(resourc
     assert await asyncio.to_thread(resource.queue) == ["task 0", "task 1", "task 2"]
     await asyncio.to_thread(release)
     assert not (await Triggerer(resource.trigger(0)).event())["lost"]
+
+
+def sensor_for(resource: Resource, *, has_section: bool) -> tuple[Any, Any]:
+    """Return a deferrable sensor and its context."""
+    if resource.kind == "election":
+        task = Scheduled("tests", election="/orders", scope="task", claim=None, deferrable=True)
+        task.context["ti"].xcom_pull = lambda *_, **__: None
+        return task.sensor, task.context
+    if has_section:
+        return sensor_before(kind=resource.kind, deferrable=True)
+    return new_sensor(resource.kind, deferrable=True), task_context() | {"dag_run": SimpleNamespace()}
+
+
+async def defer(call: Any, *arguments: Any) -> SessionTrigger:
+    with pytest.raises(TaskDeferred) as deferral:
+        await asyncio.to_thread(call, *arguments)
+    return deferral.value.trigger
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_section"), [("lock", True), ("lock", False), ("semaphore", True), ("semaphore", False), ("election", False)]
+)
+async def test_worker_keeps_the_place_after_an_early_event(client: coord_core.Client, kind: str, has_section: bool):
+    """A replaced trigger sends its event although the task still has to wait."""
+    resource = Resource(client, kind)
+    release = await asyncio.to_thread(resource.occupy)
+    sensor, context = sensor_for(resource, has_section=has_section)
+    trigger = await defer(sensor.execute, context)
+    cancelled = Triggerer(trigger)
+    await until_async(resource.labels, "the task waits", in_thread=True)
+    later = await start_copy(resource, 1, "")
+    await cancelled.stop()
+    queue = await asyncio.to_thread(resource.labels)
+
+    trigger = await defer(sensor.execute_complete, context, {"deadline": trigger.deadline, "lost": "replaced"})
+    assert await asyncio.to_thread(resource.labels) == queue
+    await asyncio.to_thread(release)
+    assert await asyncio.to_thread(sensor.execute_complete, context, await Triggerer(trigger).event())
+    assert later.is_pending
+    await later.stop()
+
+
+async def test_trigger_whose_lease_has_expired_waits_before_its_event(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
+    """After a long stall, it cannot know that another copy has the session.  Its event would make Airflow end that copy."""
+    monkeypatch.setattr(LockTrigger, "wait", AsyncMock(side_effect=coord_core.SessionExpired("the lease has ended")))
+    monkeypatch.setattr(LockTrigger, "replaced", replaced := AsyncMock())
+    assert (await Triggerer(Resource(client, "lock").trigger(0)).event())["lost"]
+    replaced.assert_awaited_once()
 
 
 async def test_trigger_that_is_cancelled_twice_stops_renewing_its_session(
@@ -180,10 +235,9 @@ async def defer_in_section(client: coord_core.Client) -> tuple[Any, Any, Session
     sensor, context = sensor_before(deferrable=True)
     blocker = client.lock("/orders")
     await asyncio.to_thread(blocker.acquire)
-    with pytest.raises(TaskDeferred) as deferral:
-        await asyncio.to_thread(sensor.execute, context)
+    trigger = await defer(sensor.execute, context)
     await asyncio.to_thread(blocker.release)
-    return sensor, context, deferral.value.trigger
+    return sensor, context, trigger
 
 
 async def end_of_polls() -> None:

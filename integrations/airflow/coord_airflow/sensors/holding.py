@@ -55,6 +55,8 @@ _TURN_TIMEOUT_S = 5.0
 _RETRY_DELAY_S = 1.0
 #: Seconds between two checks for a deadlock.
 _DEADLOCK_CHECK_INTERVAL_S = 30.0
+#: The most waiters that the cluster lists for a semaphore.
+_WAITERS_MAX = 500
 #: The states of tasks that work, or are about to.
 _WORKING_STATES = ("scheduled", "queued", "running", "deferred", "awaiting_input")
 
@@ -259,6 +261,9 @@ class HoldingSensor(HoldLimit, Interruptible):
                     wait.publish(held)
                     return held
         self._report_holder(self._handle(client), session)
+        if self._will_defer and self._has_turn and self._is_in_queue(client, session):
+            client.hand_off(self.ttl)  # The next trigger goes on waiting.  A try without a timeout would leave the queue.
+            return None
         held = self._acquire_in_session(client, session, timeout) if self._has_turn else None
         if held is not None:
             wait.others.forget(client)
@@ -270,6 +275,15 @@ class HoldingSensor(HoldLimit, Interruptible):
         elif wait.lock is not None and self._has_turn and self._will_defer:
             client.hand_off(self.handoff_ttl)  # The trigger needs the turn.
         return held
+
+    def _is_in_queue(self, client: "Client", session: TaskSession) -> bool:
+        """Return whether the client's session waits already, as after the event of a trigger that was replaced."""
+        waiters = self._handle(client).waiters(_WAITERS_MAX)
+        own_sessions = {waiter.session for waiter in waiters if waiter.owner.label == session.label}
+        if not own_sessions:
+            return False
+        client.wait_connected(self.ttl)
+        return client.session.session_id in own_sessions
 
     def _find_own_lock(self, context: Any) -> RunLock | None:
         """Return the lock of the section that this task starts."""

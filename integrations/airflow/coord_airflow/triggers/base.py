@@ -4,11 +4,10 @@ A subclass defines in `wait` what it waits for.  The base class does the rest:
 
     the triggerer starts the trigger    takes over the session, and renews it
     `wait` returns                      hands the session off for `handoff_ttl`, then sends the only event
-    the session is lost                 sends an event with the reason; the worker starts again
     the triggerer stops or moves it     hands the session off for `ttl`, with its locks and its place in the queue
     the triggerer is killed             the same, through the lease
     a user ends or clears the task      closes the session: releases the locks and leaves the queue
-    another process took the session    waits for Airflow to cancel it.  If that does not happen, sends an event with the reason
+    the session is lost or taken over   waits for Airflow to cancel it.  If that does not happen, sends an event with the reason
     the task has ended already          the same, without taking the session: a stalled triggerer has started this copy late
 
 Rule: an event proves nothing, because it may be late or arrive twice.  The worker takes over the session and checks
@@ -30,7 +29,7 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import lookup
 from coord_airflow.runs.states import ENDED
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, TaskSession, is_foreign
-from coord_core import AsyncClient, CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
+from coord_core import AsyncClient, CoordError, LostError, OutcomeUnknown, RetryableError
 from coord_core.client.for_plugins import core_of, keep_places_for_hand_off
 from coord_core.text import escape_log, escaped
 
@@ -114,26 +113,24 @@ class SessionTrigger(BaseTrigger):
             if self._waiting.done() and self._waiting.result():
                 await self._retry_until_answered(lambda: client.hand_off(self.handoff_ttl))
                 self.handed_off()
-        except Superseded as error:
-            lost = error.message
-            await client.close()
-            await self.replaced()
-        except LostError as error:
+        except LostError as error:  # After a long stall, the client reports an expired lease even if another copy has the session.
             lost = error.message
         await client.close()
+        if lost:
+            await self.replaced()
         yield TriggerEvent({"deadline": self.deadline, "lost": lost})
 
     def handed_off(self) -> None:
         """Called when the session has acquired what the task waits for, before the event is sent."""
 
     async def replaced(self) -> None:
-        """Another process has taken the session: give Airflow time to cancel this trigger, before it sends its event.
+        """Another copy may have the session: give Airflow time to cancel this trigger, before it sends its event.
 
         Airflow may have cancelled the other copy instead.  That one has handed the session off for `ttl`, so a worker must continue
         the task well before then.
         """
         wait_s = min(_REPLACED_WAIT_S, self.ttl / 4)
-        self.log.info("another process has continued this task; unless Airflow cancels this trigger, it fires in %g s", wait_s)
+        self.log.info("this trigger does not have its session any more; unless Airflow cancels it, it fires in %g s", wait_s)
         await asyncio.sleep(wait_s)
 
     async def on_kill(self) -> None:
