@@ -4,9 +4,9 @@ import json
 from pathlib import Path
 
 import pytest
-from coord_airflow.compat import AIRFLOW
 
 import coord_core
+from tests.coord_airflow.releases import needs_watchers
 from tests.coord_airflow.stack import Stack
 
 DAG_FILE = """
@@ -32,7 +32,7 @@ with DAG("load", schedule=[orders]):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(AIRFLOW < (3, 3), reason="asset watchers need Airflow 3.3")
+@needs_watchers
 @pytest.mark.timeout(900)
 def test_no_message_is_lost_when_the_triggerer_is_killed(
     client: coord_core.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
