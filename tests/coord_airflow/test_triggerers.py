@@ -83,6 +83,7 @@ def resource(request: pytest.FixtureRequest, client: coord_core.Client) -> Resou
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord_airflow.triggers.base._REPLACED_WAIT_S", 0)
+    monkeypatch.setattr("coord_airflow.triggers.base._LATE_CHECK_TIMEOUT_S", 60)
     monkeypatch.setattr(holding, "_POLL_INTERVAL_S", 0)
     monkeypatch.setattr(holding, "_CONNECT_TIMEOUT_S", 60)
 
@@ -308,6 +309,18 @@ async def test_late_copy_takes_nothing_for_a_task_that_has_ended(resource: Resou
     airflow.state = "success"
     await Triggerer(resource.trigger(0), task_context()["ti"]).event()
     assert not await asyncio.to_thread(has_session, resource.client, resource.label(0))
+
+
+async def test_trigger_goes_on_if_airflow_is_slow_to_report_the_state_of_its_task(
+    client: coord_core.Client, airflow: Airflow, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("coord_airflow.triggers.base._LATE_CHECK_TIMEOUT_S", 0.01)
+    airflow.answers.clear()
+    try:
+        event = await asyncio.wait_for(Triggerer(Resource(client, "election").trigger(0), task_context()["ti"]).event(), 60)
+    finally:
+        airflow.answers.set()
+    assert not event["lost"]
 
 
 async def test_late_copy_does_not_shorten_the_hold_of_a_lock_without_a_section(client: coord_core.Client, airflow: Airflow):

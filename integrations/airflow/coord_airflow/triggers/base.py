@@ -41,6 +41,9 @@ escape_log(__name__)
 RETRY_DELAY_S = 1.0
 #: Seconds for which a trigger without its session waits to be cancelled.  Airflow usually cancels a second copy within 2 s.
 _REPLACED_WAIT_S = 30.0
+#: Seconds for which a new trigger waits for the state of its task.  A triggerer's first request can take half a minute, and nobody
+#: renews the session meanwhile.
+_LATE_CHECK_TIMEOUT_S = 5.0
 
 
 class ChangeLogger:
@@ -97,6 +100,7 @@ class SessionTrigger(BaseTrigger):
         if is_foreign(session.label):
             yield TriggerEvent({"deadline": self.deadline, "lost": "the session belongs to another deployment"})
             return
+        await self.hook._aurl()  # Read the connection first, or it would wait behind a slow request for the task's state.
         if await self._is_late_copy():
             await self.replaced()
             yield TriggerEvent({"deadline": self.deadline, "lost": "the task had ended when its trigger started"})
@@ -130,7 +134,11 @@ class SessionTrigger(BaseTrigger):
         the task well before then.
         """
         wait_s = min(_REPLACED_WAIT_S, self.ttl / 4)
-        self.log.info("this trigger does not have its session any more; unless Airflow cancels it, it fires in %g s", wait_s)
+        self.log.info(
+            "this trigger does not have its session any more, perhaps because another triggerer has run a copy of it."
+            "  Unless Airflow cancels this copy, a worker continues the task in %g s",
+            wait_s,
+        )
         await asyncio.sleep(wait_s)
 
     async def on_kill(self) -> None:
@@ -154,7 +162,10 @@ class SessionTrigger(BaseTrigger):
 
     async def _is_late_copy(self) -> bool:
         """Return whether the task has ended without this copy.  Its session may hold a lock for the next tasks by now."""
-        return await self._read_task_state() in ENDED
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_LATE_CHECK_TIMEOUT_S):
+                return await self._read_task_state() in ENDED
+        return False
 
     async def _read_task_state(self) -> str | None:
         """Return the state of the trigger's task, or None if Airflow does not report one."""
