@@ -41,8 +41,7 @@ escape_log(__name__)
 RETRY_DELAY_S = 1.0
 #: Seconds for which a trigger without its session waits to be cancelled.  Airflow usually cancels a second copy within 2 s.
 _REPLACED_WAIT_S = 30.0
-#: Seconds for which a new trigger waits for the state of its task.  A triggerer's first request can take half a minute, and nobody
-#: renews the session meanwhile.
+#: Seconds for which a new trigger waits for the state of its task.  Nobody renews the session meanwhile.
 _LATE_CHECK_TIMEOUT_S = 5.0
 
 
