@@ -103,13 +103,15 @@ def old_cluster(old: Release, monkeypatch: pytest.MonkeyPatch) -> Iterator[coord
 
 
 @pytest.mark.slow
-def test_section_fails_before_it_takes_a_lock_that_old_nodes_could_not_keep(old_cluster: coord_core.Client, run: Any):
-    errors, started = [], []
-    options: dict[str, Any] = {"retries": 0, "on_failure_callback": lambda context: errors.append(str(context["exception"]))}
-    with DAG("too_old", schedule=None) as dag, locked_section("/orders", **options):
+def test_section_fails_before_it_takes_a_lock_that_old_nodes_could_not_keep(
+    old_cluster: coord_core.Client, run: Any, capfd: pytest.CaptureFixture[str]
+):
+    """It reads the error from the log, because `dag.test()` of Airflow 3.1 does not pass it to callbacks."""
+    started = []
+    with DAG("too_old", schedule=None) as dag, locked_section("/orders", retries=0):
         task(lambda: started.append(True), task_id="load")()
     assert (run(dag).state, started) == ("failed", [])
-    assert "upgrade the nodes first" in errors[0]
+    assert "upgrade the nodes first" in capfd.readouterr().out
     assert not old_cluster.lock("/orders").locked()
 
 
