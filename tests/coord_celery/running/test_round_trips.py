@@ -41,14 +41,24 @@ def client(app):
 
 
 @pytest.fixture
-def sent_requests(app, monkeypatch):
+def is_of_app(app):
+    """Return a function that tells the app's driver from those of other clients, such as the ones that earlier tests have left.
+
+    It must not call `driver()`: on another client's thread, that would bind the app's client to that thread's event loop.
+    """
+    core = app.coord_link.client()._inner._core
+    return lambda driver: driver is core._driver
+
+
+@pytest.fixture
+def sent_requests(is_of_app, monkeypatch):
     """The requests that the app sends to the cluster, in order."""
     sent_requests = []
     for name in ("submit", "ask"):
         send_request = getattr(Driver, name)
 
         def listen(self, what, *args, send_request=send_request, **options):
-            if self is app.coord_link.client()._inner.driver():
+            if is_of_app(self):
                 sent_requests.append(type(what).__name__)
             return send_request(self, what, *args, **options)
 
@@ -56,7 +66,8 @@ def sent_requests(app, monkeypatch):
     return sent_requests
 
 
-def test_singleton_costs_one_round_trip_to_publish_one_to_start_and_one_to_end(task, sent_requests):
+def test_singleton_costs_one_round_trip_to_publish_one_to_start_and_one_to_end(task, sent_requests, client):
+    client.value("/of/another/client").get()
     task.delay()
     assert sent_requests == ["ValueSet"]
     run_next(task)
@@ -71,12 +82,12 @@ def test_call_with_an_eta_costs_one_read_more(task, sent_requests):
 
 
 @pytest.fixture
-def trips(sent_requests, monkeypatch):
+def trips(sent_requests, is_of_app, monkeypatch):
     """Return a function that returns the app's requests since its last call, in a list for each round trip."""
     ends, flush = [0], Driver.flush
 
     def record_call(driver):
-        if len(sent_requests) > ends[-1] and driver._futures:
+        if is_of_app(driver) and len(sent_requests) > ends[-1] and driver._futures:
             ends.append(len(sent_requests))
         flush(driver)
 
