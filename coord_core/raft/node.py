@@ -335,6 +335,13 @@ class RaftNode:
         state.invariants.check(state)
         return Ready(persist, messages, committed, read_states, changed, is_last=log.handed == log.commit)
 
+    def last_write(self) -> tuple[tuple[Entry, ...], HardState]:
+        """Return the entries that no Persist has, and the hard state.  The driver writes them after the outstanding Persist.
+
+        Only for a driver that stops: it must not use this node again.  Not while the node is `installing` a snapshot.
+        """
+        return self._state.log.take_unpersisted(), self._state.hard_state()
+
     def _count_own_votes(self, messages: list[VoteReply]) -> None:
         for message in messages:
             # Ignore the vote of an earlier campaign.

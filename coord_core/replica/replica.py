@@ -15,6 +15,7 @@ Duties of the driver (the server's loop, or the simulator):
 6. If a write fails or a turn raises, stop.  Do not use the replica again.
 7. Call `disk_space_changed` when the free space on the disk has changed.
 8. If the replica has a `timeline`, store it after each turn that has changed it, before the effects.
+9. To stop without a failure, write `last_batch()` after all other writes.  Do not use the replica again.
 
 A turn takes the control commands, then the others, and proposes them.  It takes what consensus returns, applies committed
 entries, and serves confirmed reads.
@@ -101,7 +102,7 @@ from coord_core.replica.snapshots.snapshots import Installed, MakeMachine, Snaps
 from coord_core.replica.standby_state import WarmStart
 from coord_core.replica.timeline import Timeline
 from coord_core.replica.work import Work
-from coord_core.storage.api import Restored
+from coord_core.storage.api import Batch, Restored
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
 from coord_core.storage.snapshots import Chunk
 from coord_core.types import LogIndex, NodeId, Term, TopicNumber
@@ -555,6 +556,18 @@ class Replica:
             self._answers[:0] = effects.replies[count:]
             del effects.replies[count:]
         return effects
+
+    def last_batch(self) -> Batch | None:
+        """Return the write of a node that stops cleanly; None if its disk has all committed entries.
+
+        The other nodes can commit an entry, and this one can answer the client, before this node's disk has the entry.
+        """
+        if self._raft.durable_index >= self._raft.commit_index:
+            return None
+        if self._raft.installing is not None:
+            return None  # the entries follow a leader's snapshot, which the disk may not have
+        entries, hard_state = self._raft.last_write()
+        return Batch(entries, hard_state)
 
     def _schedule_all_components(self) -> None:
         """Let the next turn serve all parts to which time, space, a new role or a new state matters."""

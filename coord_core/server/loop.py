@@ -184,7 +184,7 @@ class NodeLoop:
         # these commands alone.
         self._delayed: list[tuple[int, Submit, Rights]] = []
         self._delay_timer: asyncio.TimerHandle | None = None
-        # Set by `stop` or a failure, for good.  From then on nothing is sent, answered or written.
+        # Set by `stop` or a failure, for good.  From then on nothing is sent or answered, and only `store_committed` writes.
         self._stopped = False
         self._due = self._loop.time() + self._tick_s
         self._timer = self._loop.call_at(self._due, self._on_timer)
@@ -197,6 +197,12 @@ class NodeLoop:
         if self._delay_timer is not None:
             self._delay_timer.cancel()
         self._delayed.clear()
+
+    async def store_committed(self) -> None:
+        """After `stop`: wait until the disk has all committed entries.  Not after a failure.  Raises the error of the write."""
+        batch = self._replica.last_batch()
+        if batch is not None:
+            await self._storage.run(partial(self._storage.storage.write, batch))
 
     async def forget(self) -> None:
         """Free the state in slices, after `stop`, when nothing calls this loop any more.

@@ -356,6 +356,10 @@ class MemberNode:
     async def stopped(self) -> None:
         await self._peers.stopped()
 
+    async def store_committed(self) -> None:
+        """As in `NodeLoop`."""
+        await self._loop.store_committed()
+
     async def forget(self) -> None:
         """Free the state, after `stopped`, when all connections are closed."""
         await self._loop.forget()

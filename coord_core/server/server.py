@@ -2,7 +2,7 @@
 
 It has what all nodes have: listening addresses, connections, tokens and certificates, monitoring and the audit log.  How the node
 comes to serve clients depends on where its log is (`lifecycle`).  To stop, the loop is the first, so that no more requests are
-accepted, then the connections, and the storage is the last.
+accepted, then the connections, and the storage is the last.  Unless the node has failed, it first stores all committed entries.
 
 The rule: every unexpected error stops the node, with one line in the log.  The cluster works without this node, and a node with an
 incomplete state would do harm.  The exceptions are the errors that `Lifecycle.survives` knows.
@@ -46,7 +46,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("coord.server")
 
-#: Maximum time that a stopping node waits for its disk.
+#: Maximum time that a stopping node waits until its disk has all committed entries.  Together with the two times below, it must
+#: stay under the 10 s after which systemd (`coord.service`) and Docker kill the process.
+STORE_TIMEOUT_S = 5.0
+#: Maximum time that a stopping node then waits until its storage is closed.
 CLOSE_TIMEOUT_S = 2.0
 #: Maximum time that a stopping node waits until its last messages are sent.
 FLUSH_TIMEOUT_S = 0.2
@@ -204,6 +207,9 @@ class Server:
         if self._monitor is not None:
             self._monitor.stop()
         self.audit.close()
+        has_failed = self._ended.done()
+        if not has_failed:
+            await self._store_committed()
         try:
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 if self._lifecycle is not None:
@@ -303,6 +309,19 @@ class Server:
         return lifecycle.accept(connection, hello, version, rights)
 
     # --- shutdown -----------------------------------------------------------------------------------------------------------------
+
+    async def _store_committed(self) -> None:
+        """Store the committed entries that only other nodes have stored, because a recovery may have only this node's data."""
+        if self._member_node is None:
+            return
+        warning = "node %s stops without the last committed entries, which other nodes have: %s"
+        try:
+            async with asyncio.timeout(STORE_TIMEOUT_S):
+                await self._member_node.store_committed()
+        except TimeoutError:
+            logger.warning(warning, self.config.name, f"the disk has not stored them within {STORE_TIMEOUT_S:g} s")
+        except (CoordError, OSError) as error:
+            logger.warning(warning, self.config.name, error)
 
     async def _end_connections(self) -> None:
         """Wait a moment until the last messages are sent, and then close all connections."""

@@ -14,6 +14,7 @@ from tests.support.servers import Nodes
 def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the timeouts that a stall could reach.  For example, a leader would hand over because its disk seems to hang."""
     monkeypatch.setattr(hung_disk, "HANGS_AFTER_MS", 60_000)
+    monkeypatch.setattr(server, "STORE_TIMEOUT_S", 60.0)
     monkeypatch.setattr(server, "CLOSE_TIMEOUT_S", 60.0)
     for name in ("ANSWER_S", "REQUEST_TIMEOUT_S"):
         monkeypatch.setattr(monitor, name, 60.0)

@@ -1,8 +1,11 @@
 """A disk that stalls for longer than an election timeout causes no election, but one that hangs forever does."""
 
+from pathlib import Path
+
 import pytest
 
 from coord_core.health.verdict import FindingKind, judge
+from coord_core.server.recovery.recovery import recover
 from tests.support.cluster.nodes import Nodes
 from tests.support.cluster.pausing_node import COMMAND, pause, slow_down
 from tests.support.cluster.writer import Writer
@@ -65,6 +68,21 @@ def test_leader_with_a_hung_disk_hands_over_and_can_be_stopped():
                 assert "stops without closing its database" in nodes.log(name)
                 writer.wait_more(50)
             writer.check()
+
+
+def test_leader_with_a_slow_disk_stores_what_it_has_acknowledged_at_sigterm(tmp_path: Path):
+    """The followers commit each command before the leader's disk has it."""
+    with Nodes(3, flags=FLAGS) as nodes:
+        nodes.commands = dict.fromkeys(nodes.names, COMMAND)
+        nodes.start_all()
+        name = nodes.wait_leader()
+        with nodes.connect() as client:
+            slow_down(nodes.data(name), 0.5)
+            for number in range(5):
+                client.value("/last").set(b"%d" % number)
+        committed = nodes.wait_status(name).commit_index
+        assert nodes.stop(name) == 0
+        assert recover(nodes.data(name), tmp_path / "new").index >= committed
 
 
 def test_slow_disks_are_reported_and_a_leader_is_elected():
