@@ -60,6 +60,10 @@ knows the removal is committed, and it may have the longest log.  It refuses its
 configuration.  With the commit index, the successor applies the change and does not need that vote.  So a removed node should run
 until there is a new leader.  `refusals_tell_commit` turns this off.
 
+*An idle leader sends empty Appends* (etcd/raft sends none): one after a snapshot, and one for every 20 heartbeats.  The commit
+index in a heartbeat is at most the follower's matching index, so only an Append tells a follower that it lacks nothing
+(`heard_commit`).  `appends_when_idle` turns this off.
+
 *`leader_lost`* does not exist in etcd/raft.  A closed connection shows the loss of the leader ten times as fast as silence does.
 The call ends only the node's own lease, so the leader stays as long as a majority hears it.
 

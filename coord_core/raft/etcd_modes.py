@@ -43,6 +43,9 @@ class EtcdModes:
     #: heartbeat, which saves two messages per follower and batch.  Followers then apply entries up to a heartbeat later, but no
     #: client waits for that.
     announce_commits: bool = False
+    #: Send an empty Append to a follower that has all entries: after a snapshot, and then from time to time.  Off: a follower that
+    #: has restarted may not learn that it is up to date until the next proposal.
+    appends_when_idle: bool = True
     #: Send an unanswered probe again with its entries, after each answer to a heartbeat.  Off: it is repeated without entries.
     repeats_whole_probes: bool = False
     #: Return further Persists while earlier ones are under way.  Off: only one Persist is under way at a time, and new entries wait

@@ -17,6 +17,9 @@ from enum import Enum
 from coord_core.raft.constants import NO_INDEX
 from coord_core.types import LogIndex
 
+#: A follower that has answered this many heartbeats since its last Append gets an empty one: once a second in an idle cluster.
+HEARTBEATS_PER_APPEND = 20
+
 
 class ProgressState(Enum):
     """How the leader sends to a follower."""
@@ -77,6 +80,8 @@ class ReplicationProgress:
     pending_snapshot: LogIndex = NO_INDEX
     #: Highest commit index sent, which need not be sent again.
     sent_commit: LogIndex = NO_INDEX
+    #: How many more heartbeats the follower may answer before it gets an Append, even if it lacks no entry.
+    heartbeats_until_append: int = HEARTBEATS_PER_APPEND
     #: Whether the follower has answered since the leader's last quorum check.
     recent_active: bool = False
     #: Whether the follower answered in the election timeout before the leader's last quorum check.
@@ -117,9 +122,15 @@ class ReplicationProgress:
         self.pending_snapshot = index
         self.next = LogIndex(index + 1)
         self.sent_commit = index
+        # A snapshot does not tell the follower whether later entries are committed.
+        self.heartbeats_until_append = 0
+
+    def answered_heartbeat(self) -> None:
+        self.heartbeats_until_append = max(self.heartbeats_until_append - 1, 0)
 
     def sent(self, last_index: LogIndex, count: int, size: int) -> None:
         """An Append with `count` entries up to `last_index` was sent."""
+        self.heartbeats_until_append = HEARTBEATS_PER_APPEND
         if self.state is ProgressState.REPLICATE:
             if count:
                 self.next = LogIndex(last_index + 1)

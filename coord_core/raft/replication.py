@@ -184,6 +184,7 @@ def _on_rejection(state: State, message: AppendReply, progress: ReplicationProgr
 def on_heartbeat_reply(state: State, message: HeartbeatReply, progress: ReplicationProgress) -> None:
     """On a leader: a follower has answered a heartbeat."""
     progress.recent_active, progress.unreachable = True, False
+    progress.answered_heartbeat()
     is_probe_unanswered = progress.state is ProgressState.PROBE and progress.paused
     progress.paused = False
     if is_probe_unanswered and not state.config.etcd.repeats_whole_probes:
@@ -193,6 +194,10 @@ def on_heartbeat_reply(state: State, message: HeartbeatReply, progress: Replicat
     elif progress.match < state.log.last_index or progress.state is ProgressState.PROBE:
         # The follower may lack entries.  If nothing was lost, this costs an empty Append.  Otherwise the answer restarts the
         # replication.
+        send_append(state, message.sender, progress)
+    elif progress.heartbeats_until_append == 0 and state.config.etcd.appends_when_idle:
+        # Only an Append has the leader's own commit index, which a follower needs once after its start (`State.heard_commit`).
+        # No answer shows that the follower's present process has got one, so it is repeated.
         send_append(state, message.sender, progress)
     if message.context:
         state.reads.answer(message.sender, message.context, state.configuration)

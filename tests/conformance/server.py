@@ -232,6 +232,7 @@ def _raft_config(directive: Directive) -> RaftConfig:
             pre_vote=directive.flag("prevote"),
             check_quorum=directive.flag("checkquorum"),
             announce_commits=True,
+            appends_when_idle=False,
             repeats_whole_probes=True,
             async_storage_writes=directive.flag("async-storage-writes"),
             lease_relied_on=_is_lease_based(directive),

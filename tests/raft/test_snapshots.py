@@ -7,9 +7,18 @@ import pytest
 from coord_core.raft.config import RaftConfig
 from coord_core.raft.invariants import InvariantViolation
 from coord_core.raft.membership import MembershipChange, MembershipStep, StepKind, encode
-from coord_core.raft.messages import AppendReply, Configuration, Entry, EntryKind, HardState, InstallSnapshot, SnapshotMetadata
+from coord_core.raft.messages import (
+    Append,
+    AppendReply,
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    InstallSnapshot,
+    SnapshotMetadata,
+)
 from coord_core.raft.node import RaftNode
-from coord_core.raft.progress import ProgressState
+from coord_core.raft.progress import HEARTBEATS_PER_APPEND, ProgressState
 from coord_core.raft.state import RaftRole
 from coord_core.types import LogIndex, NodeId, Term
 from tests.raft.cluster import Cluster, disk
@@ -188,6 +197,27 @@ def test_snapshot_that_matches_the_log_only_advances_the_commit_index():
     cluster.pump(3)
     assert (cluster[3].first_index, cluster[3].last_index, cluster[3].commit_index) == (2, 4, 3)
     assert [e.index for e in cluster.servers[3].applied] == [2, 3]
+
+
+@pytest.mark.parametrize(("appends_when_idle", "heard"), [(True, 5), (False, 0)])
+def test_follower_hears_the_commit_index_soon_after_a_snapshot_that_ends_the_log(appends_when_idle, heard):
+    """The snapshot does not tell it whether the leader has later entries."""
+    cluster = Cluster(3, appends_when_idle=appends_when_idle)
+    make_follower_lag(cluster)
+    cluster.restart(3)
+    cluster[1].unreachable(NodeId(3))
+    cluster.heal()
+    cluster.tick(2)
+    assert (cluster[3].applied_index, cluster[3].heard_commit) == (5, heard)
+
+
+def test_idle_leader_sends_one_append_for_many_heartbeats():
+    cluster = Cluster(3)
+    cluster.elect(1)
+    sent = []
+    cluster.watchers.append(sent.append)
+    cluster.tick(3 * HEARTBEATS_PER_APPEND)
+    assert [each.entries for each in sent if isinstance(each, Append) and each.to == 2] == [()] * 3
 
 
 def test_snapshot_for_a_configuration_without_this_node_is_dropped():
