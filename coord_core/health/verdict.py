@@ -19,12 +19,13 @@ from functools import cached_property
 
 from coord_core.health.report import ClusterReport, NodeReport, is_tunnelled
 from coord_core.protocol.access import IN_FILE, ROLES_OF_PEOPLE, TokenExpiry
+from coord_core.protocol.commands import SESSIONS_MAX
 from coord_core.protocol.members import START_EMPTY
 from coord_core.protocol.messages import AWAITS_LEADER, CHECK_IT, DatabaseProblem, NodeStatus
 from coord_core.text import show_duration
 
-#: A node with this share of its maximum number of clients is reported.
-CONNECTIONS_SHARE = 0.9
+#: A node with this share of its maximum number of clients is reported, and a cluster with this share of its sessions.
+NEARLY_FULL_SHARE = 0.9
 #: A certificate that expires within this time is reported.
 CERTIFICATE_DAYS = 30
 #: A member that is unreachable for longer than this may never come back.
@@ -36,7 +37,7 @@ CLOCKS_MS_MAX = 10 * 60 * 1000
 class Level(IntEnum):
     #: Everything works, but an operator should act in the next days.
     NOTICE = 1
-    #: The cluster works, but a node is degraded or down.
+    #: The cluster works, but a node is degraded or down, or new programs get no session.
     WARNING = 2
     #: Nobody can get a lock.
     ERROR = 3
@@ -78,6 +79,7 @@ class FindingKind(StrEnum):
     TOKEN = "token_expires"
     CLOCKS = "different_clocks"
     CONNECTIONS = "many_connections"
+    SESSIONS = "many_sessions"
     ACCESS_FILES = "different_access_files"
     UNUSED_FILES = "unused_files"
     MISFIT = "cannot_take_over"
@@ -151,9 +153,12 @@ class Verdict:
         return tuple(finding for finding in self.findings if finding.kind in kinds)
 
 
-def judge(report: ClusterReport, now_ms: int | None = None) -> Verdict:
-    """Return the verdict about a cluster of which at least one node has answered.  `now_ms`: Unix time; None: now."""
-    facts = _ClusterSummary(report, round(time.time() * 1000) if now_ms is None else now_ms)
+def judge(report: ClusterReport, now_ms: int | None = None, *, asking_connections: int = 1) -> Verdict:
+    """Return the verdict about a cluster of which at least one node has answered.  `now_ms`: Unix time; None: now.
+
+    `asking_connections`: how many of a node's client connections were open only to ask for its status.
+    """
+    facts = _ClusterSummary(report, round(time.time() * 1000) if now_ms is None else now_ms, asking_connections)
     findings = [finding for check in _CHECKS for finding in check(facts)]
     findings.sort(key=lambda finding: -finding.level)
     is_working = not findings or findings[0].level < ERROR
@@ -163,15 +168,16 @@ def judge(report: ClusterReport, now_ms: int | None = None) -> Verdict:
 def judge_own(status: NodeStatus) -> Verdict:
     """Return the verdict of a node about its cluster, from all that this node knows."""
     own = next((member.client_address for member in status.members if member.name == status.node), "")
-    return judge(ClusterReport((NodeReport(own, status, None),)))
+    return judge(ClusterReport((NodeReport(own, status, None),)), asking_connections=0)
 
 
 class _ClusterSummary:
     """What several checks need to know."""
 
-    def __init__(self, report: ClusterReport, now_ms: int) -> None:
+    def __init__(self, report: ClusterReport, now_ms: int, asking_connections: int) -> None:
         self.report = report
         self.now_ms = now_ms
+        self.asking_connections = asking_connections
         self.answered = report.answered
         #: The database that the nodes share; empty if they have disks.
         self.engine = next((status.engine for status in self.answered if status.engine), "")
@@ -753,14 +759,39 @@ def _check_unloaded_files(facts: _ClusterSummary) -> Iterator[Finding]:
             yield Finding(what, to_do, WARNING, FindingKind.UNUSED_FILES, status.node)
 
 
+_RESTART_ADVICE = "A rolling restart may go on despite this warning"
+
+
 def _check_connections(facts: _ClusterSummary) -> Iterator[Finding]:
-    """Yield nodes that are close to their limit of client connections."""
+    """Yield nodes that are at or near their limit of client connections.
+
+    Only a full leader is a warning.  Another node that is full still tells programs which node leads.
+    """
+    to_do = "Close some clients, or raise limits.client_connections_max"
     for status in facts.answered:
         count, most = status.connections, status.connections_max
-        if most and count >= most * CONNECTIONS_SHARE:
+        if not most:  # an earlier release
+            continue
+        is_full = count - facts.asking_connections >= most
+        if is_full and status is facts.leader:
+            what = f"it has its maximum of {most} client connections, so new programs get no session"
+            yield Finding(what, f"{to_do}.  {_RESTART_ADVICE}", WARNING, FindingKind.CONNECTIONS, status.node)
+        elif count >= most * NEARLY_FULL_SHARE:
             what = f"it has {count} client connections.  From {most} on, more programs get no session"
-            to_do = "Close some clients, or raise limits.client_connections_max"
             yield Finding(what, to_do, NOTICE, FindingKind.CONNECTIONS, status.node)
+
+
+def _check_sessions(facts: _ClusterSummary) -> Iterator[Finding]:
+    """Yield a cluster that is at or near its limit of sessions.  The leader has the newest count."""
+    counting = facts.answered if facts.leader is None else (facts.leader,)
+    count = max((status.sessions for status in counting), default=0)
+    to_do = "Close some clients, or split the cluster (docs/limits.md)"
+    if count >= SESSIONS_MAX:
+        what = f"the cluster has its maximum of {SESSIONS_MAX} sessions, so new programs get no session"
+        yield Finding(what, f"{to_do}.  {_RESTART_ADVICE}", WARNING, FindingKind.SESSIONS)
+    elif count >= SESSIONS_MAX * NEARLY_FULL_SHARE:
+        what = f"the cluster has {count} sessions.  From {SESSIONS_MAX} on, more programs get no session"
+        yield Finding(what, to_do, NOTICE, FindingKind.SESSIONS)
 
 
 #: All health checks, in the order in which problems of the same severity are shown.
@@ -783,6 +814,7 @@ _CHECKS: tuple[Callable[[_ClusterSummary], Iterator[Finding]], ...] = (
     _check_clocks,
     _check_unloaded_files,
     _check_connections,
+    _check_sessions,
     _check_old_releases,
     _check_access_files,
     _check_standbys,

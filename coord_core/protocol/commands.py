@@ -9,6 +9,8 @@ from coord_core.protocol.base import PATH_BYTES_MAX, CommandStruct, Owner
 from coord_core.protocol.revocations import EndRevocation
 from coord_core.types import AttachmentId, FencingToken, NodeId, SessionId
 
+#: Maximum number of sessions in a cluster.  It is a limit of the machine: to change it is to change the machine's version.
+SESSIONS_MAX = 100_000
 SESSION_TTL_MS_MIN = 500
 SESSION_TTL_MS_MAX = 24 * 3600 * 1000
 #: The longest lease that a client gets on a database that may lose acknowledged writes.  After a loss, the cluster waits for this

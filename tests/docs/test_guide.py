@@ -75,7 +75,7 @@ def test_documented_exit_codes_match_the_code(code: Exit):
         bounds.PARKING_LOTS_MAX,
         bounds.POSITIONS_MAX,
         bounds.VALUES_MAX,
-        bounds.SESSIONS_MAX,
+        commands.SESSIONS_MAX,
         bounds.ATTACHMENTS_PER_SESSION_MAX,
         bounds.ATTACHMENTS_MAX,
         bounds.WAITERS_MAX,

@@ -320,6 +320,24 @@ def test_node_close_to_its_connection_limit_is_reported() -> None:
     ]
 
 
+@pytest.mark.parametrize("more", [{}, {"engine": "PostgreSQL"}], ids=["disks", "database"])
+def test_full_node_is_a_warning_only_if_it_leads(more: dict[str, str]) -> None:
+    """Other nodes still send programs on to the leader.  Each count includes the connection that has asked for it."""
+    full = {"connections": 11, "connections_max": 10, **more}
+    found = verdict(node_report("n1", **full), node_report("n2", **full), node_report("n3", **more))
+    assert [(each.node, each.level) for each in found.of_kind(FindingKind.CONNECTIONS)] == [("n1", WARNING), ("n2", NOTICE)]
+    assert (found.works, found.stopped_by) == (True, "")
+
+
+def test_limit_of_sessions_is_reported_once_and_by_every_node() -> None:
+    """The leader's count is the newest one."""
+    full = {"sessions": 100_000}
+    (finding,) = verdict(node_report("n1", **full), node_report("n2", **full), node_report("n3", **full)).findings
+    assert (finding.kind, finding.level) == (FindingKind.SESSIONS, WARNING)
+    assert judge_own(own("n2", **full)).findings == (finding,)
+    assert not verdict(node_report("n1", sessions=89_999), node_report("n2", **full), node_report("n3")).findings
+
+
 def test_node_whose_state_diverged_is_reported() -> None:
     """While it repairs itself there is nothing to do.  Afterwards, somebody should look for the cause."""
     found = verdict(

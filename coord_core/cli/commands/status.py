@@ -61,7 +61,8 @@ def status(settings: Settings, watch: bool, check: bool, clear_lost_writes: bool
       3  nobody can get a lock: no majority, no leader, or full disks
       6  a node that answers belongs to another cluster
       8  with --check: the cluster works, but has a warning, such as a node that is down,
-         still catches up after its start, or does not vote yet
+         still catches up after its start, or does not vote yet, or a leader
+         that refuses new programs because it has too many clients
     """
     if watch and check:
         raise click.UsageError("--check cannot be used with --watch, which never exits by itself")

@@ -1,7 +1,8 @@
 """The limits of the machine.  All nodes must agree: to change a limit is to change the machine's version (`versions`).
 
 The limits of single fields that clients check too are in `coord_core.protocol`: the sizes of paths, values and labels, a
-session's TTL, and the window of requests.  The docstring of the package has a table of all limits.
+session's TTL, and the window of requests.  The limit of sessions is there, too, for the health checks.  The docstring of the
+package has a table of all limits.
 """
 
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
@@ -9,7 +10,6 @@ from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
 #: Identifiers and request numbers stay at or below this, so that a double can hold them.
 NUMBER_MAX = 2**53 - 1
 
-SESSIONS_MAX = 100_000
 ATTACHMENTS_PER_SESSION_MAX = 1_024
 ATTACHMENTS_MAX = 200_000
 

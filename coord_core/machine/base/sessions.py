@@ -15,11 +15,11 @@ from typing import Any
 import msgspec
 
 from coord_core.machine.base import failures
-from coord_core.machine.base.bounds import ATTACHMENTS_MAX, ATTACHMENTS_PER_SESSION_MAX, SESSIONS_MAX
+from coord_core.machine.base.bounds import ATTACHMENTS_MAX, ATTACHMENTS_PER_SESSION_MAX
 from coord_core.machine.base.detached_state import DetachedRow, DetachedState
 from coord_core.machine.base.request_window import RequestWindow, WindowRow
 from coord_core.protocol.base import Owner
-from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
+from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN, SESSIONS_MAX
 from coord_core.protocol.results import Failed
 from coord_core.protocol.revocations import Revocation
 from coord_core.types import AttachmentId, LogIndex, SessionId
