@@ -1,7 +1,7 @@
 """Whether a node has caught up since its start: it has applied what was committed when it first heard from a leader.
 
 Until then, the cluster cannot do without another node, however few entries this one lacks: they may be large, and its link may be
-slow.  And the entries that it applies are old, so it does not report them as events.
+slow.  And the entries that it applies are old, so it does not report the sessions that they end.
 
 A node catches up once.  Later it may lag again, as any follower of a busy leader does.
 """

@@ -1,6 +1,13 @@
 """Events that a replica reports to its driver, for the log and for metrics.  The driver need not carry anything out.
 
 `LockBroken` is the result that the operator gets.  Only the leader reports it, so one node logs who took a lock from whom, and why.
+
+After a start, a node applies its stored log again, and must not report those entries a second time:
+
+- `LockBroken`, `MemberChanged`: only a ready leader reports them, and it has applied all entries of earlier terms by then.
+- `SessionsEnded`: only a node that has caught up reports it (`catch_up`).
+- `VersionRaised`: reported for an entry above the stored commit index.  A node that catches up reports it too, because it concerns
+  the node's own data.
 """
 
 from dataclasses import dataclass

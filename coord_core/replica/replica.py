@@ -190,6 +190,8 @@ class Replica:
         self._bootstrap_index = restored.bootstrap.snapshot.index
         self._applied: LogIndex = restored.metadata.index
         self._catch_up = CatchUp(self._raft)
+        #: The stored commit index at the start.  An earlier process has applied the entries up to here, or was about to.
+        self._restored_commit = restored.hard_state.commit
         self._messages: deque[PeerMessage] = deque()
         self._reads = Reads(work)
         #: The open connections over which a client has sent a request.
@@ -919,8 +921,11 @@ class Replica:
         elif type(command) is SetMachineVersion:
             if self._leader_state is not None:
                 self._leader_state.raises_version = False
-                self._schedule_all_components()
-            effects.facts.append(VersionRaised(index, self.machine.version))
+            self._schedule_all_components()
+            if index > self._restored_commit:
+                effects.facts.append(VersionRaised(index, self.machine.version))
+                # Store the commit index now, or the next start of an idle node would take this entry for a new one.
+                self._raft.keep_commit(index)
 
     def _answer_command(self, origin: Origin, command: Command, applied: Applied, lease_ms: int, effects: Effects) -> None:
         result = applied.result

@@ -222,3 +222,13 @@ def test_address_left_by_a_crash_is_not_used(url: str, directory: Path):
             assert found is not None
         with pytest.raises(BlockingIOError):
             stranger.accept()
+
+
+def test_node_logs_its_machine_version_only_in_its_first_run(url: str, caplog: pytest.LogCaptureFixture):
+    """Each run applies the stored log again."""
+    caplog.set_level("INFO", "coord.server")
+    for _ in range(2):
+        with coord_core.connect(url) as client:
+            client.value("/v").set(b"1")
+    assert caplog.text.count("takes commands") == 2
+    assert caplog.text.count("uses machine version") == 1
