@@ -104,6 +104,7 @@ class ScheduledWork(Blocking[AsyncScheduledWork]):
 
         The result can be read once, and only in the session that scheduled the call. The cluster
         drops it when the group's last member leaves, unless this method waits for it already.
+        A timeout or a cancellation loses nothing: the next call gets a result that came too late.
 
         Args:
             timeout: Seconds to wait; None waits without limit.

@@ -9,7 +9,7 @@ from coord_core.client.arguments import IntLike, Seconds, check_int, fraction, s
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle
 from coord_core.client.session.session import CallId
-from coord_core.errors import InvalidRequest
+from coord_core.errors import InvalidRequest, OutcomeUnknown
 from coord_core.protocol.limiters import (
     BURST_MAX,
     RATE_PER_MS_MAX,
@@ -96,7 +96,13 @@ class AsyncRateLimiter(Handle):
             WrongType: The path belongs to a resource of another type.
         """
         result = await self._request_permits(permits, 0)
-        return Decision(False, result.wait_ms / 1000) if isinstance(result, RateRefused) else Decision(True, 0)
+        if isinstance(result, RateGranted):
+            return Decision(True, 0)
+        if isinstance(result, RateRefused):
+            return Decision(False, result.wait_ms / 1000)
+        raise OutcomeUnknown(
+            f"the cluster did not answer in time; permits may have been taken from {self.path}, but do not use them"
+        )
 
     async def acquire(self, permits: IntLike = 1, timeout: Seconds | None = None) -> bool:
         """Take permits, waiting for them in order of arrival.

@@ -19,6 +19,7 @@ from coord_core.client.forms import undone_by
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.handle import Handle
 from coord_core.client.resources.retries import Retries
+from coord_core.client.runtime.driver import Driver
 from coord_core.client.runtime.nested_calls import Activity, Wait
 from coord_core.client.runtime.running import CANCELLED, CallOutcome, cut, encode_arguments, result_of, run
 from coord_core.client.session.subscriptions import StateDelivered
@@ -37,6 +38,7 @@ from coord_core.protocol.remote_calls import (
     WorkState,
     WorkSubmit,
 )
+from coord_core.protocol.results import NotGranted
 from coord_core.system.clocks import clock
 from coord_core.types import MemberId, WorkId
 
@@ -144,6 +146,41 @@ class AsyncRemoteMember(Handle):
         return work
 
 
+class _ResultRequest:
+    """A request for the result of a scheduled call.  The cluster gives a result only once, so the request outlasts its caller."""
+
+    def __init__(self, driver: Driver, operation: WorkAwait, within: tuple[int, ...]) -> None:
+        self._driver = driver
+        self._path = operation.path
+        self._within = within
+        self._call, self.answer = driver.submit(operation, within=within)
+        self.answer.add_done_callback(lambda answer: answer.exception())  # otherwise asyncio logs an error that nobody reads
+
+    def has_failed(self) -> bool:
+        """Return whether the request has ended with an error that says nothing about the call, such as a lost session."""
+        error = self.answer.exception() if self.answer.done() else None
+        if not isinstance(error, CoordError) or isinstance(error, NotFound):
+            return False
+        return "member" not in error.details
+
+    async def wait(self, within: tuple[int, ...]) -> None:
+        """Wait until there is an answer.  `within`: what the caller blocks meanwhile."""
+        if self.answer.done():
+            return
+        if within and within != self._within:
+            self._driver.recall(self._call)  # the leader needs a new request to detect a deadlock
+        self._driver.set_attended(self._call, is_attended=True)
+        await asyncio.wait([self.answer])
+
+    def leave_open(self) -> None:
+        """No caller waits any more, but a later one may."""
+        self._driver.set_attended(self._call, is_attended=False)
+
+    def withdraw_soon(self) -> None:
+        """No caller can come any more.  The garbage collector calls this, on any thread."""
+        self._driver.run_soon(partial(self._driver.withdraw, self._call, self.answer, self._path))
+
+
 class AsyncScheduledWork:
     """A call that waits in the cluster until it is due.
 
@@ -160,6 +197,9 @@ class AsyncScheduledWork:
 
     work: WorkId
 
+    # The last request for the result, until a caller has got its answer.
+    _request: _ResultRequest | None = None
+
     def __init__(self, client: "Core", path: str, work: WorkId, name: str) -> None:
         self.path = path
         self.work = work
@@ -172,6 +212,12 @@ class AsyncScheduledWork:
         self._is_settled = False
         # An outcome that has arrived for a blocking caller that was interrupted.
         self._unread: object = None
+        # The task that waits in `result`.
+        self._waiter: asyncio.Task[Any] | None = None
+
+    def __del__(self) -> None:
+        if self._request is not None:
+            self._request.withdraw_soon()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.work} of {self.path}: {self._name}>"
@@ -181,6 +227,7 @@ class AsyncScheduledWork:
 
         The result can be read once, and only in the session that scheduled the call. The cluster
         drops it when the group's last member leaves, unless this method waits for it already.
+        A timeout or a cancellation loses nothing: the next call gets a result that came too late.
 
         Args:
             timeout: Seconds to wait; None waits without limit.
@@ -223,7 +270,7 @@ class AsyncScheduledWork:
     async def _wait_until_done(self) -> object:
         """Return the cluster's `WorkDone`.  Its `NotFound` may only mean that it has forgotten the call."""
         try:
-            done = await Wait(self._client.driver()).run(WorkAwait(self._full_path, self.work), self._full_path)
+            done = await self._wait_for_answer()
         except NotFound as error:
             if _says_not_begun(error):
                 self._is_settled = True
@@ -240,6 +287,35 @@ class AsyncScheduledWork:
             ) from None
         self._is_settled = True
         return done
+
+    async def _wait_for_answer(self) -> object:
+        """Return the cluster's answer to `WorkAwait`.  If the caller is cancelled, the next one continues with the same request."""
+        driver = self._client.driver()
+        driver.check_loop()
+        if self._waiter is not None and not self._waiter.cancelling():
+            raise NotFound(f"work {self.work} of {self._full_path} is waited for already", path=self._full_path, work=self.work)
+        if self._request is not None and self._request.has_failed():
+            self._request = None
+        waiter = self._waiter = asyncio.current_task()
+        try:
+            with Wait(driver) as wait:
+                return await self._ask_until_answered(driver, wait.within)
+        finally:
+            if self._waiter is waiter:  # the next caller may have come before this one has noticed its cancellation
+                self._waiter = None
+                if self._request is not None:
+                    self._request.leave_open()
+
+    async def _ask_until_answered(self, driver: Driver, within: tuple[int, ...]) -> object:
+        while True:
+            if self._request is None:
+                self._request = _ResultRequest(driver, WorkAwait(self._full_path, self.work), within)
+            request = self._request
+            await request.wait(within)
+            self._request = None
+            answer = request.answer.result()
+            if not isinstance(answer, NotGranted):  # otherwise the request was recalled
+                return answer
 
 
 class Callee:

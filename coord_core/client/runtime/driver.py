@@ -268,6 +268,16 @@ class Driver:
         self.session.cancel(call, clock_ms())
         self._flush_soon()
 
+    def set_attended(self, call: CallId, *, is_attended: bool) -> None:
+        """Record whether a caller waits for a call: see `ClientSession.set_attended`."""
+        self.session.set_attended(call, is_attended=is_attended)
+        self._flush_soon()
+
+    def recall(self, call: CallId) -> None:
+        """End the wait of a call: its future gets `NotGranted`, or the answer that the cluster has given before."""
+        self.session.recall(call)
+        self._flush_soon()
+
     def withdraw(self, call: CallId, future: "asyncio.Future[Any]", path: str, release: ReleaseOf | None = None) -> object:
         """Clean up after a cancelled caller: leave the queue, or release a grant that has arrived. `release`: see `ReleaseOf`.
 

@@ -104,6 +104,11 @@ class Wait:
     def is_nested(self) -> bool:
         return self._activity is not None or bool(self.blocked)
 
+    @property
+    def within(self) -> tuple[int, ...]:
+        """What the call blocks in its own cluster: see `Submit`."""
+        return tuple(number for cluster, number in self.blocked if cluster == self._driver.session.cluster_id)
+
     def __enter__(self) -> Self:
         if self._activity is not None:
             self._activity.waits.add(self)
@@ -117,9 +122,8 @@ class Wait:
 
     async def run(self, operation: Operation, path: str) -> Any:
         """Carry out an operation that waits, as `Driver.run` does."""
-        within = tuple(number for cluster, number in self.blocked if cluster == self._driver.session.cluster_id)
         with self:
-            result = await self._driver.run(operation, path, within=within)
+            result = await self._driver.run(operation, path, within=self.within)
         missing: Sequence[Any] = getattr(result, "unacknowledged", ())
         if any(each.reason == "deadlock" for each in missing):
             logger.warning("a change of %s has not waited for a subscriber, because that subscriber waits for this call", path)

@@ -7,6 +7,8 @@
   `QUEUED_REQUESTS_MAX`. Calls that wait for other clients leave slots free for the others: see `window_quota`.
 - Every call gets exactly one outcome. If a call is given up after it was sent (timeout, cancellation), a `Cancel` is sent until
   it is answered. So a call cannot take effect long after its caller has left, and no grant stays behind.
+- A call whose answer comes only once can stay open without a caller: it is *unattended*. If many calls are open, such calls are
+  *recalled*. That sends a `Cancel`, too, but the call still gets the cluster's answer, so a result that came first is not lost.
 
 `session` decides which node to send to, and whether there is a session to send under. Pure.
 """
@@ -21,7 +23,13 @@ from msgspec.structs import replace
 
 from coord_core.client.session.leader_link import READY, LastConnectError, LeaderLink
 from coord_core.client.session.requests import CALL, CallId, Due, Kind, Queue, Ranges, Request
-from coord_core.client.session.settings import QUEUED_REQUESTS_MAX, QUEUED_SPARE, WINDOW_URGENT_MAX, SessionConfig
+from coord_core.client.session.settings import (
+    OPEN_CALLS_BEFORE_RECALL,
+    QUEUED_REQUESTS_MAX,
+    QUEUED_SPARE,
+    WINDOW_URGENT_MAX,
+    SessionConfig,
+)
 from coord_core.client.session.window_quota import BEHIND_MAX, WAITING_MAX, RequestWindowQuota, waits
 from coord_core.errors import SESSION_LOST_TEXT, UNANSWERED_TEXT, Busy, CoordError, LostError, OutcomeUnknown, Unavailable
 from coord_core.protocol.barriers import BarrierWait
@@ -78,6 +86,8 @@ class Calls:
         self.resolved: list[tuple[CallId, Outcome]] = []
         # The calls that have neither a result nor an error yet.
         self._open: dict[CallId, Request] = {}
+        # The open calls for which no caller waits at present.
+        self._unattended: dict[CallId, Request] = {}
         #: When the calls time out.
         self.deadlines = Deadlines(config.request_timeout_ms, self._open)
         # Calls with the same `order` key are sent one at a time. This maps a key to the calls that wait for the response to an
@@ -128,6 +138,26 @@ class Calls:
         if request is not None:
             self._give_up_request(request, "cancelled")
 
+    def set_attended(self, call: CallId, *, is_attended: bool) -> None:
+        """Record whether a caller waits for a call."""
+        if is_attended:
+            self._unattended.pop(call, None)
+        elif call in self._open:
+            self._unattended[call] = self._open[call]
+
+    def recall(self, call: CallId) -> None:
+        """End the wait of a call. Its outcome is `NotGranted`, or the answer that the cluster has given before."""
+        request = self._open.get(call)
+        if request is None:
+            return
+        self._unattended.pop(call, None)
+        if request.sends:
+            self._send_without_caller(Cancel(request.number))
+        else:
+            self._remove_from_queue(request)
+            self._complete_request(request, NotGranted("cancelled"))
+            self._start_next_in_order(request)
+
     def locks_waited_for(self) -> Iterator[tuple[str, Hashable | None]]:
         """Yield the path and the caller of each call that waits for a lock."""
         for request in self._open.values():
@@ -155,6 +185,9 @@ class Calls:
 
         Numbered calls need a session. `paused`: only those that free something are sent.
         """
+        if self._unattended and len(self._open) > OPEN_CALLS_BEFORE_RECALL:
+            for call in list(self._unattended):
+                self.recall(call)
         due: list[Due] = []
         if session is not None and attachment is not None:
             numbered: list[Request] = []
@@ -338,6 +371,8 @@ class Calls:
     def _complete_request(self, request: Request, outcome: Outcome) -> None:
         request.done = True
         del self._open[request.call]
+        if self._unattended:
+            self._unattended.pop(request.call, None)
         self.resolved.append((request.call, outcome))
 
     def _give_up_request(self, request: Request, reason: str) -> None:
@@ -380,17 +415,17 @@ class Calls:
 
     def _withdraw_request(self, request: Request, outcome: Outcome) -> None:
         request.withdrawn = True
-        cancel = Request(self.new_id(), Kind.CALL, Cancel(RequestNumber(request.number)))
-        cancel.target = request
-        cancel.done = True
-        self._urgent[cancel.call] = cancel
+        self._send_without_caller(Cancel(request.number), target=request)
         self._complete_request(request, outcome)
 
     def _cancel_scheduled(self, request: Request, scheduled: WorkScheduled) -> None:
         """Cancel a remote call. Its caller was cancelled before it got the call's number."""
-        cancel = Request(self.new_id(), Kind.CALL, WorkCancel(request.body.path, scheduled.work))  # type: ignore[union-attr]
-        cancel.done = True
-        self._urgent[cancel.call] = cancel
+        self._send_without_caller(WorkCancel(request.body.path, scheduled.work))  # type: ignore[union-attr]
+
+    def _send_without_caller(self, operation: Cancel | WorkCancel, target: Request | None = None) -> None:
+        """Send a cancellation before other calls, until it is answered. `target`: see `Request`."""
+        request = Request(self.new_id(), Kind.CALL, operation, done=True, target=target)
+        self._urgent[request.call] = request
 
     def _on_withdrawal_confirmed(self, target: Request) -> None:
         self.ledger.settle(target)

@@ -280,6 +280,14 @@ class ClientSession:
         self.now_ms = now_ms
         self._calls.cancel(call)
 
+    def set_attended(self, call: CallId, *, is_attended: bool) -> None:
+        """Record whether a caller waits for a call.  If many calls are open, those without a caller are recalled."""
+        self._calls.set_attended(call, is_attended=is_attended)
+
+    def recall(self, call: CallId) -> None:
+        """End the wait of a call.  Unlike `cancel`, this keeps an answer that the cluster has given before."""
+        self._calls.recall(call)
+
     def follow(self, subscription: SubscriptionId, after: LogIndex, now_ms: int, *, only_own: bool = False) -> None:
         """Deliver the changes after a revision, until `unfollow` or the end of the session. 0: the current state comes first.
 

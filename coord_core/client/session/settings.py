@@ -12,6 +12,8 @@ from coord_core.types import SessionId
 QUEUED_REQUESTS_MAX = 16_384
 #: Calls that do not wait for other clients may exceed `QUEUED_REQUESTS_MAX` by this number.
 QUEUED_SPARE = 1_024
+#: With more unanswered calls than this, the client recalls those for which no caller waits, so that they use no slot of the window.
+OPEN_CALLS_BEFORE_RECALL = 256
 
 #: The limit of in-flight requests for releases and cancellations. It is higher than for other calls, so that a process can release
 #: its locks even if its waiting calls fill the normal request window.
