@@ -246,7 +246,7 @@ class _Worker:
     async def _commit(self, message: "TopicMessage") -> None:
         """Commit the message.  If that fails, it is committed with the next one, or processed again."""
         try:
-            await self._consumer.commit()
+            await self._consumer._commit_without_rewind()
         except (RetryableError, OutcomeUnknown, LostError, NotHolder, NotFound) as error:
             self._options.settings.note(
                 f"coord: offset {message.offset} of {self._options.path} was processed, but can come again: {error.message}"

@@ -40,6 +40,7 @@ from coord_core.client.operators.listing import LockListing as LockListing
 
 if TYPE_CHECKING:
     from coord_core.client.blocking.client import Client
+    from coord_core.client.blocking.subscription import Subscription
     from coord_core.client.core import Core
     from coord_core.protocol.topics import TopicFetched
 
@@ -63,6 +64,11 @@ def keep_places_for_hand_off(client: AsyncClient) -> None:
 def gather(client: "Client", calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:
     """Send several calls of a blocking client in one batch: see `Bridge.gather`."""
     return client._client.gather(calls)
+
+
+def commit_without_rewind(subscription: "Subscription[Any]") -> None:
+    """Commit now.  If that fails, the subscription repeats no message, as after an automatic commit."""
+    subscription._client.run(subscription._inner._commit_without_rewind)
 
 
 async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> "TopicFetched":

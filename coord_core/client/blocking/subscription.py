@@ -92,13 +92,16 @@ class Subscription(Iterator[M], Generic[M]):
     def commit(self) -> None:
         """Mark the last message as processed, and commit it now instead of with the next ones.
 
-        Works also with `commit=False`. Does nothing without a group.
+        Works also with `commit=False`. Does nothing without a group. If the call fails or is
+        interrupted, the next read starts at the group's position, and closing commits nothing.
 
         Raises:
             NotHolder, NotFound: Messages that were returned cannot be committed, because this
                 process has lost the group, or the topic was deleted. Raised once, and not if
                 they were read again. The call commits nothing. Iteration continues at the
                 group's position when this one becomes the consumer again.
+            OutcomeUnknown, SessionExpired: The commit may have been stored. Repeat it before the
+                next read, or check the topic's `committed` before you undo any work.
             CoordError: As every call does.
         """
         self._client.run(self._inner.commit)

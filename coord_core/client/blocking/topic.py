@@ -273,6 +273,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
     def committed(self, group: str) -> int | None:
         """Return the offset of the next message for a group; None if it has committed nothing.
 
+        If a commit of this client's subscription has an unknown outcome, this waits until it is known.
+
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
@@ -281,11 +283,13 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
     def claim(self, group: str, *, takeover: bool = False, from_: From | None = None) -> Claim | None:
         """Become the one consumer of a group until this process ends or calls `release`.
 
-        `subscribe(group=...)` does this by itself. Only the consumer can commit.
+        `subscribe(group=...)` does this by itself. While a group has a consumer, no other process
+        can commit.
 
         Args:
             group: Name of the consumer group.
-            takeover: Replace the current consumer, which cannot commit any more.
+            takeover: Replace the current consumer. It can commit again while the group has no
+                consumer, so stop it before you rewind the group with `seek`.
             from_: Where a new group starts, as for `read`. The cluster stores it, so that the
                 next consumer continues there. None: commit the start yourself.
 

@@ -14,7 +14,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from coord_core.client.core import OwnClaim
 from coord_core.client.runtime.driver import ReleaseOf
-from coord_core.errors import CoordError, InvalidRequest, NotFound, SessionExpired, UnsupportedVersion
+from coord_core.errors import (
+    CoordError,
+    InvalidRequest,
+    NotFound,
+    NotHolder,
+    OutcomeUnknown,
+    SessionExpired,
+    Unavailable,
+    UnsupportedVersion,
+)
 from coord_core.protocol.base import Owner
 from coord_core.protocol.topics import (
     Claimed,
@@ -156,6 +165,31 @@ class ConsumerGroup:
         assert isinstance(result, Committed)
         return result.offset
 
+    async def commit_for_consumer(self, offset: int, topic: TopicNumber, missed: int) -> None:
+        """Like `commit`, and remember an unknown outcome for `committed`."""
+        try:
+            await self.commit(offset, topic=topic, missed=missed)
+        except (OutcomeUnknown, asyncio.CancelledError):
+            self._client.unconfirmed_commits[self._key] = topic
+            raise
+        self._client.unconfirmed_commits.pop(self._key, None)
+
+    async def committed(self) -> int | None:
+        """Return the position, once it is certain whether the last commit of this client's consumer counts."""
+        position = await self._read_position()
+        topic = self._client.unconfirmed_commits.get(self._key)
+        if position is None or topic is None:
+            return position
+        # A read can overtake a commit that the leader is still writing, but another write cannot.  Offset 0 moves no position.
+        try:
+            await self.commit(0, topic=topic)
+        except (NotHolder, NotFound):
+            pass  # these answers come from the log, too
+        except (OutcomeUnknown, SessionExpired) as error:
+            raise Unavailable(f"it is not known yet whether the last commit of {self._name} was stored: {error.message}") from error
+        self._client.unconfirmed_commits.pop(self._key, None)
+        return await self._read_position()
+
     async def release(self, *, only_new: bool = False) -> None:
         """Stop being the consumer. `only_new`: unless this client was the consumer before the last claim, too."""
         own = self._claimed.get(self._key)
@@ -172,6 +206,10 @@ class ConsumerGroup:
     def _claimed_topic(self) -> TopicNumber:
         own = self._claimed.get(self._key)
         return ANY if own is None else own.topic
+
+    async def _read_position(self) -> int | None:
+        state = await self._fetch_state()
+        return next((group.committed for group in state.groups if group.name == self._name), None)
 
     async def _fetch_state(self) -> TopicState:
         state: TopicState = await self._client.driver().ask(TopicInfo(self._full_path))

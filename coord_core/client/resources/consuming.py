@@ -157,6 +157,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
         # While `_ago_ms` is not None, the start is a time whose offset is not known yet: see `_locate_start`.
         self._start, self._ago_ms = parse_start(from_)
         self._is_from_latest = self._start == LATEST
+        # The offset that `from_` names, until it was compared with the topic's end; otherwise at most 0.
+        self._unchecked_start = self._start if self._ago_ms is None else 0
         self._is_group = source.is_group
         self._commits = commit and self._is_group
         self._buffer: deque[tuple[int, M]] = deque()
@@ -168,6 +170,10 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._origin: Position | None = None
         # The id of this process within its session (attachment id), recorded when the process became the group's consumer.
         self._claimed_by: AttachmentId | None = None
+        # Whether the last call of `commit` has failed, so that the caller may undo its batch: see `_rewind`.
+        self._has_failed_commit = False
+        # Whether this consumer has dropped its claim only to get the group's position again.  The cluster still has the claim.
+        self._is_rewinding = False
         # The group's position, as of this consumer's claim or last commit.
         self._committed_offset = 0
         # The offset after the last processed message, if it is not committed yet.
@@ -215,9 +221,13 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
         As with asynchronous generators, the event loop keeps the object until it is closed.
         """
-        if not self._closed and self._is_group and self._is_consumer:
+        if not self._closed and self._must_release:
             with contextlib.suppress(CoordError):  # the client is closed, or belongs to the parent of this process
                 self._source.driver().run_soon(self._start_closing)
+
+    @property
+    def _must_release(self) -> bool:
+        return self._is_group and (self._is_consumer or self._is_rewinding)
 
     def __aiter__(self) -> "Consumer[M]":
         return self
@@ -315,11 +325,20 @@ class Consumer(AsyncIterator[M], Generic[M]):
     async def _prepare_read(self) -> None:
         if not self._closed:
             self._source.driver().check_loop()
+            if self._has_failed_commit:
+                self._rewind()
         self.worked_off()
         if self._feed is not None:
             self._feed.end_processing()
         await self._yield_to_loop()
         self._check_consumer_role()
+
+    def _rewind(self) -> None:
+        """Continue at the group's position.  Only the cluster knows whether it has stored the failed commit, so claim again."""
+        self._has_failed_commit = False
+        self._is_rewinding = self._must_release
+        self._lose_consumer_role()
+        self._lost = None  # `commit` has raised for this batch already
 
     def _check_consumer_role(self) -> None:
         if self._is_consumer and not self.is_consumer_locally():
@@ -370,15 +389,27 @@ class Consumer(AsyncIterator[M], Generic[M]):
     async def commit(self) -> None:
         """Mark the last message as processed, and commit it now instead of with the next ones.
 
-        Works also with `commit=False`. Does nothing without a group.
+        Works also with `commit=False`. Does nothing without a group. If the call fails or is
+        interrupted, the next read starts at the group's position, and closing commits nothing.
 
         Raises:
             NotHolder, NotFound: Messages that were returned cannot be committed, because this
                 process has lost the group, or the topic was deleted. Raised once, and not if
                 they were read again. The call commits nothing. Iteration continues at the
                 group's position when this one becomes the consumer again.
+            OutcomeUnknown, SessionExpired: The commit may have been stored. Repeat it before the
+                next read, or check the topic's `committed` before you undo any work.
             CoordError: As every call does.
         """
+        try:
+            await self._commit_without_rewind()
+        except BaseException:
+            self._has_failed_commit = self._processed_offset is not None
+            raise
+        self._has_failed_commit = False
+
+    async def _commit_without_rewind(self) -> None:
+        """`commit`, for a caller that undoes nothing if it fails.  Then a later commit covers the same messages."""
         self.worked_off()
         if self._lost is not None:
             error = self._error_for(self._lost)
@@ -484,7 +515,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         for feed in (self._feed, self._vacancies):
             if feed is not None:
                 feed.close()
-        if self._is_group and self._is_consumer:
+        if self._must_release:
             async with self._source.sharing.turn:
                 self._is_consumer = False
                 try:
@@ -600,7 +631,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     @property
     def _needs_commit(self) -> bool:
-        return self._commits and self._processed_offset is not None
+        return self._commits and self._processed_offset is not None and not self._has_failed_commit
 
     def _is_commit_due(self) -> bool:
         if self._closed or not self._buffer:
@@ -683,6 +714,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         except NotFound:
             self._start, self._ago_ms = 0, None
             return False
+        self._is_rewinding = False
         if position is None:
             self._unsubscribe()
             return True
@@ -694,6 +726,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
             self._vacancies.close()
         self._source.sharing.consumers.add(self)
         self._is_consumer, self._claimed_by = True, self._source.driver().session.attachment_id
+        if position == origin:
+            self._warn_if_start_is_beyond(origin.offset)
+        self._unchecked_start = 0  # a group that has another position ignores `from_`
         if position.number != self._number:
             self._missed_messages.forget_gaps()
         self._number, self._start, self._ago_ms = *position, None
@@ -701,6 +736,15 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._commit_at_s = asyncio.get_running_loop().time() + COMMIT_INTERVAL_S
         self._end = None
         return False
+
+    def _warn_if_start_is_beyond(self, end: int) -> None:
+        start, self._unchecked_start = self._unchecked_start, 0
+        if start > end:
+            logger.warning(
+                "a subscription of %s starts at offset %d, but the topic ends at %d, so it can miss messages. "
+                "To start at a time, pass a datetime. After a restore, or if the topic was deleted, old offsets are not valid",
+                *(self._source.full_path, start, end),
+            )
 
     async def _release_group(self) -> None:
         if self._closed:
@@ -710,7 +754,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     async def _commit_offset(self, *, by_hand: bool = False) -> None:
         done = self._processed_offset
-        if done is None or not (self._commits or by_hand):
+        if done is None or not (self._needs_commit or by_hand):
             return
         missed = self._missed_messages.split_at(done)
         await self._source.commit(done, missed.before)
@@ -729,6 +773,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         fetched = await self._source.fetch(self._start)
         if not self._is_consumer:  # another task's `commit` has found the group lost meanwhile
             return True
+        self._warn_if_start_is_beyond(fetched.end)
         if not fetched.number:
             return False
         if self._number and fetched.number != self._number:
@@ -805,6 +850,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             self._apply_record(item)
 
     def _apply_state(self, number: int, end: int) -> None:
+        self._warn_if_start_is_beyond(end)
         if self._start == LATEST:
             self._start, self._number = end, number
         elif self._number and number != self._number:

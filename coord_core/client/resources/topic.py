@@ -437,21 +437,24 @@ class AsyncDistributedTopic(Handle):
     async def committed(self, group: str) -> int | None:
         """Return the offset of the next message for a group; None if it has committed nothing.
 
+        If a commit of this client's subscription has an unknown outcome, this waits until it is known.
+
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        name, info = text("group", group), await self.info()
-        return next((each.committed for each in info.groups if each.name == name), None) if info else None
+        return await self._consumer_group(group).committed()
 
     @undone_by("_undo_claim")
     async def claim(self, group: str, *, takeover: bool = False, from_: From | None = None) -> Claim | None:
         """Become the one consumer of a group until this process ends or calls `release`.
 
-        `subscribe(group=...)` does this by itself. Only the consumer can commit.
+        `subscribe(group=...)` does this by itself. While a group has a consumer, no other process
+        can commit.
 
         Args:
             group: Name of the consumer group.
-            takeover: Replace the current consumer, which cannot commit any more.
+            takeover: Replace the current consumer. It can commit again while the group has no
+                consumer, so stop it before you rewind the group with `seek`.
             from_: Where a new group starts, as for `read`. The cluster stores it, so that the
                 next consumer continues there. None: commit the start yourself.
 
@@ -560,7 +563,7 @@ class _TopicSource:
         await self._topic.release(self._group)
 
     async def commit(self, offset: int, missed: int) -> None:
-        await self._topic._consumer_group(self._group).commit(offset, topic=self._number, missed=missed)
+        await self._topic._consumer_group(self._group).commit_for_consumer(offset, self._number, missed)
 
     async def fetch(self, start: int) -> Fetched[TopicMessage]:
         fetched = await self._topic._fetch(start, None, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)

@@ -233,8 +233,8 @@ async def poll_election(scene, rng):
 async def poll_grants(scene, rng):
     async def take_turns(handle):
         for _ in range(COUNT // 3):
-            if grant := await scene.shell.go(handle.try_acquire, timeout_of(rng)):
-                await scene.shell.go(grant.release)
+            if await scene.shell.go(handle.try_acquire, timeout_of(rng)):
+                await scene.shell.go(handle.release)
 
     for make in (lambda client: client.lock("/l"), lambda client: client.semaphore("/s", 1)):
         await asyncio.gather(take_turns(make(scene.worker)), take_turns(make(scene.caller)))

@@ -24,7 +24,7 @@ from coord_celery.events.handlers import Handler, HandlerGroup, registered
 from coord_celery.events.records import cut, decode
 from coord_celery.events.settings import EventsSettings
 from coord_core import Client, Subscription, TopicMessage, errors
-from coord_core.client.for_plugins import From, parse_start
+from coord_core.client.for_plugins import From, commit_without_rewind, parse_start
 
 logger = logging.getLogger("coord.celery")
 
@@ -198,7 +198,7 @@ class _GroupConsumer:
                 if self.stopping.is_set() or not self._process(message):
                     return  # reading the next event would commit this one
                 if time.monotonic() - self._committed_at > COMMIT_S:
-                    self._log_errors(subscription.commit)
+                    self._log_errors(lambda: commit_without_rewind(subscription))
                     self._committed_at = time.monotonic()
                 else:
                     subscription.worked_off()
