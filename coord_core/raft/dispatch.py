@@ -5,6 +5,9 @@ data.  An invalid message is dropped and counted (`State.drop`) before it change
 stopped a node, anyone could stop it.  The algorithms still do not trust everything in a valid message.  There is one exception,
 `replication.on_heartbeat`: a node that learns that it has lost entries stops.
 
+A correct node never sends an invalid message, however late it arrives, so the driver may warn of each one.  A message that is only
+late is ignored or answered, and is not counted.  The reason for a drop has only numbers of the protocol, never data of an entry.
+
 The rules for terms are here for all messages (Raft, 5.1).  A later term is accepted.  A message of an earlier term is answered if
 its sender could get stuck without an answer.  A pre-vote has a term that no node has entered yet.
 """
@@ -38,12 +41,18 @@ R = TypeVar("R", AppendReply, HeartbeatReply)
 #: Terms and indexes stay below this limit (types.py).  A higher term is refused, because there might be no term after it.
 _TERM_AND_INDEX_MAX = 2**53
 
+_REPLIES = frozenset({AppendReply, HeartbeatReply, VoteReply})
+
 
 def step(state: State, message: RaftMessage) -> None:
     """Handle `message`; drop it if it is invalid."""
     reason = _validate_message(state, message)
     if reason is not None:
-        state.drop(f"{type(message).__name__} of {message.sender} at term {message.term}: {reason}")
+        state.drop(message.sender, f"{type(message).__name__} of term {message.term}: {reason}")
+        return
+    if type(message) in _REPLIES and message.sender not in state.progress:
+        # The sender was removed after it got the request.  Unlike replies, requests of unknown nodes are handled: a new node knows
+        # no others, and one that lags does not know the latest members.
         return
     if message.term != state.term and not _handle_term(state, message):
         return
@@ -87,7 +96,7 @@ def _wrap_follower_handler(handle: Callable[[State, M], None]) -> Callable[[Stat
 
 
 def _wrap_leader_handler(handle: Callable[[State, R, ReplicationProgress], None]) -> Callable[[State, R], None]:
-    """Wrap a handler of messages to leaders.  `_validate_message` has checked that the sender is known."""
+    """Wrap a handler of messages to leaders.  `step` has checked that the sender is known."""
 
     def lead(state: State, message: R) -> None:
         if state.role is RaftRole.LEADER:
@@ -143,7 +152,7 @@ def _is_valid_position(index: LogIndex, term: Term) -> bool:
 def _validate_single_leader(state: State, message: Append | Heartbeat | InstallSnapshot | TimeoutNow) -> str | None:
     # There is at most one leader per term (Raft, 5.2: election safety).
     if message.term == state.term and state.leader_id not in (0, message.sender):
-        return f"node {state.leader_id} leads term {message.term} already"
+        return f"the node with id {state.leader_id} leads term {message.term} already"
     return None
 
 
@@ -152,7 +161,7 @@ def _validate_append(state: State, message: Append) -> str | None:
         return second
     index, term = message.prev_index, message.prev_term
     if not (_is_valid_position(index, term) and 0 <= message.commit < _TERM_AND_INDEX_MAX):
-        return "its position cannot be"
+        return "its log position is impossible"
     for entry in message.entries:
         index += 1  # type: ignore[assignment]
         if entry.index != index:
@@ -165,46 +174,35 @@ def _validate_append(state: State, message: Append) -> str | None:
 
 def _validate_heartbeat(state: State, message: Heartbeat) -> str | None:
     return _validate_single_leader(state, message) or (
-        None if 0 <= message.commit < _TERM_AND_INDEX_MAX else "its commit cannot be"
+        None if 0 <= message.commit < _TERM_AND_INDEX_MAX else "its commit index is impossible"
     )
 
 
 def _validate_vote_request(state: State, message: VoteRequest) -> str | None:
-    return None if _is_valid_position(message.last_index, message.last_term) else "its log cannot be"
-
-
-def _unknown_sender_reason(message: AppendReply | HeartbeatReply | VoteReply) -> str:
-    """Return the reason for dropping a reply from an unknown node.
-
-    Requests of unknown nodes are valid: a new node knows no others, and one that lags does not know the latest members.
-    """
-    return f"node {message.sender} is not in the configuration"
+    return None if _is_valid_position(message.last_index, message.last_term) else "its log position is impossible"
 
 
 def _validate_append_reply(state: State, message: AppendReply) -> str | None:
-    if message.sender not in state.progress:
-        return _unknown_sender_reason(message)
     if message.term == state.term and state.role is RaftRole.LEADER and not 0 <= message.index <= state.log.last_index:
         return f"it acknowledges {message.index}, the log ends at {state.log.last_index}"
     return (
         None
         if 0 <= message.hint_index < _TERM_AND_INDEX_MAX and 0 <= message.hint_term < _TERM_AND_INDEX_MAX
-        else "its hint cannot be"
+        else "its hint is impossible"
     )
 
 
 def _validate_heartbeat_reply(state: State, message: HeartbeatReply) -> str | None:
-    if message.sender not in state.progress:
-        return _unknown_sender_reason(message)
-    if message.term == state.term and not 0 <= message.context <= state.reads.last_number:
+    if message.term != state.term or state.role is not RaftRole.LEADER:
+        # A leader forgets its rounds when it steps down or restarts, even if it stays in the term.
+        return None
+    if not 0 <= message.context <= state.reads.last_number:
         return f"it answers read round {message.context}, which has not begun"
     return None
 
 
 def _validate_vote_reply(state: State, message: VoteReply) -> str | None:
-    if message.sender not in state.progress:
-        return _unknown_sender_reason(message)
-    return None if _is_valid_position(message.commit, message.commit_term) else "its commit cannot be"
+    return None if _is_valid_position(message.commit, message.commit_term) else "its commit index is impossible"
 
 
 def _validate_snapshot(state: State, message: InstallSnapshot) -> str | None:
@@ -213,9 +211,12 @@ def _validate_snapshot(state: State, message: InstallSnapshot) -> str | None:
     metadata = message.metadata
     configuration = metadata.configuration
     if not _is_valid_position(metadata.index, metadata.term) or metadata.term > message.term:
-        return "its position cannot be"
+        return "its log position is impossible"
     if not configuration.voters:
         return "its configuration has no voters"
+    if metadata.index <= state.log.commit:
+        # A late snapshot may be from before this node joined.  It is not installed.
+        return None
     return _validate_own_membership(state, configuration)
 
 

@@ -457,6 +457,11 @@ class RaftNode:
         """The number of invalid messages, and the reason for the last one."""
         return self._state.dropped, self._state.last_dropped
 
+    @property
+    def last_dropped_sender(self) -> NodeId:
+        """The sender of the last invalid message; 0 if there was none."""
+        return self._state.last_dropped_sender
+
     def entries(self, low: LogIndex, high: LogIndex) -> tuple[Entry, ...]:
         """Return the entries of [low, high).  The log must have them."""
         if not self.first_index <= low <= high <= self.last_index + 1:

@@ -110,9 +110,10 @@ class State:
     disk_hangs: bool = False
     reads: ReadRounds = field(default_factory=ReadRounds)
     invariants: InvariantChecker = field(default_factory=InvariantChecker)
-    #: Number of invalid messages since the start, and the reason for the last one.
+    #: Number of invalid messages since the start, and the reason and the sender of the last one.
     dropped: int = 0
     last_dropped: str = ""
+    last_dropped_sender: NodeId = NO_NODE
 
     @property
     def is_leader(self) -> bool:
@@ -143,7 +144,8 @@ class State:
     def new_progress(self, next_index: LogIndex) -> ReplicationProgress:
         return ReplicationProgress(next_index, Inflight(self.config.max_inflight_appends, self.config.max_inflight_bytes))
 
-    def drop(self, reason: str) -> None:
+    def drop(self, sender: NodeId, reason: str) -> None:
         """Count an invalid message, which is ignored."""
         self.dropped += 1
         self.last_dropped = reason
+        self.last_dropped_sender = sender

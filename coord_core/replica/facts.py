@@ -62,6 +62,15 @@ class Stalled:
 
 
 @dataclass(frozen=True, slots=True)
+class MessagesDropped:
+    """Consensus has dropped `count` invalid messages since the last tick.  `sender` and `reason` are those of the last one."""
+
+    count: int
+    sender: NodeId
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class ChangeWaits:
     """A leader that is new, or has stalled, postpones a change of the members until it knows which nodes answer."""
 
@@ -238,6 +247,7 @@ Fact: TypeAlias = (
     | SessionsEnded
     | LockBroken
     | Stalled
+    | MessagesDropped
     | ChangeWaits
     | SnapshotTaken
     | SnapshotAbandoned

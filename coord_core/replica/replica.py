@@ -72,7 +72,7 @@ from coord_core.replica.catch_up import CatchUp
 from coord_core.replica.config import ReplicaConfig
 from coord_core.replica.effects import ChunkRead, Effects, ReplicaStatus, with_records
 from coord_core.replica.entry_format import HAS_NONCE, decode_entry, timestamp_prefix
-from coord_core.replica.facts import LeaderReady, RoleChanged, SessionsEnded, Stalled, VersionRaised
+from coord_core.replica.facts import LeaderReady, MessagesDropped, RoleChanged, SessionsEnded, Stalled, VersionRaised
 from coord_core.replica.fetches import Fetches, RecordRead
 from coord_core.replica.health.disk_admission import DiskAdmission
 from coord_core.replica.health.health_reports import ClusterHealth, Vitals
@@ -219,6 +219,8 @@ class Replica:
         self._answers: list[tuple[int, ServerMessage]] = []
         self._known_role: tuple[RaftRole, Term, NodeId] = self._role_term_and_leader()
         self._ticks = 0
+        #: The number of invalid messages that facts have reported.
+        self._reported_drops = 0
         #: Committed entries that are not applied yet.
         self._waiting: deque[Entry] = deque()
         #: Whether a follower's write is outstanding.  The follower applies entries only after it has acknowledged that write.
@@ -522,6 +524,8 @@ class Replica:
         ticked = bool(self._ticks)
         if self._messages or self._ticks:
             self._step_messages()
+        if ticked:
+            self._report_dropped_messages(effects)
         if self._raft.has_changed:
             self._handle_role_change(effects)
         if self._work:
@@ -834,6 +838,12 @@ class Replica:
         self._schedule_all_components()
 
     # --- facts --------------------------------------------------------------------------------------------------------------------
+
+    def _report_dropped_messages(self, effects: Effects) -> None:
+        total, reason = self._raft.dropped_messages
+        if total > self._reported_drops:
+            effects.facts.append(MessagesDropped(total - self._reported_drops, self._raft.last_dropped_sender, reason))
+            self._reported_drops = total
 
     def has_work(self) -> bool:
         """Whether another turn would do something now, without a further event.

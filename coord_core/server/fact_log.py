@@ -19,6 +19,7 @@ from coord_core.replica import (
     LogFills,
     MachineLoaded,
     MemberChanged,
+    MessagesDropped,
     PermissionRefused,
     PermissionUsed,
     ReplicaStatus,
@@ -50,7 +51,16 @@ _LogLine: TypeAlias = tuple[int, str]
 _SnapshotEvent: TypeAlias = SnapshotTaken | SnapshotAbandoned | SnapshotSent | SnapshotInstalled | StateReplaced | MachineLoaded
 _DiskEvent: TypeAlias = DiskSpaceChanged | DiskSpeedChanged | DiskHangs | DiskAnswers | CommandsRefused | CommandsAccepted
 _ClusterEvent: TypeAlias = (
-    RoleChanged | LeaderMissing | LeaderReady | SessionsEnded | Stalled | ChangeWaits | StatesDiffer | LogFills | VersionRaised
+    RoleChanged
+    | LeaderMissing
+    | LeaderReady
+    | SessionsEnded
+    | Stalled
+    | ChangeWaits
+    | StatesDiffer
+    | LogFills
+    | VersionRaised
+    | MessagesDropped
 )
 
 
@@ -82,6 +92,8 @@ class FactLog:
         # A node that is refused asks again and again.
         if isinstance(fact, ChangeWaits) and not self._pauses.should_log(fact):
             return
+        if isinstance(fact, MessagesDropped) and not self._pauses.should_log((MessagesDropped, fact.sender)):
+            return
         level, text = _log_line_for(fact, status)
         if self._is_embedded and isinstance(fact, Stalled | DiskSpeedChanged):
             # Stalls and a slow disk are normal for an embedded node, because it shares the interpreter and the disk with its
@@ -102,6 +114,8 @@ class FactLog:
                 self._stats.expired_sessions.is_current = True
             case LockBroken():
                 self._stats.locks_broken += 1
+            case MessagesDropped(count=count):
+                self._stats.invalid_messages += count
             case StateReplaced(with_log=False):
                 self._stats.states_replaced += 1
 
@@ -150,6 +164,11 @@ def _cluster_line(fact: _ClusterEvent, status: ReplicaStatus) -> _LogLine:
             return logging.ERROR, (
                 f"reports that the states of {names} differ at entry {index}, and that no majority has the same state, so "
                 "nobody can say which one is right.  Start the nodes that are down"
+            )
+        case MessagesDropped(_, sender, reason):
+            return logging.WARNING, (
+                f"dropped an invalid Raft message from node {_member_name(sender, status) or sender} ({reason}).  A healthy node "
+                "sends none.  Run `coord status`, and check whether a node runs on a copied or restored data directory"
             )
         case LogFills(index, count):
             return logging.WARNING, (

@@ -46,6 +46,8 @@ class LoopStats:
         self.lateness = Histogram()
         #: Number of times that this node has seen a new leader.
         self.leader_changes = 0
+        #: Number of Raft messages that this node has dropped as invalid.
+        self.invalid_messages = 0
         #: Number of sessions that were closed, and that expired.
         self.sessions_ended: Counter[str] = Counter()
         self.expired_sessions = ExpiredSessions()

@@ -52,6 +52,7 @@ class Chaos:
     def check(self) -> None:
         self.cluster.check_logs()
         for server in self.cluster.servers.values():
+            assert server.node.dropped_messages == (0, ""), "a late or repeated message counts as invalid"
             for state in server.reads:
                 assert state.index >= self.asked[state.context], f"read {state.context} is older than what was committed"
 

@@ -119,7 +119,6 @@ def test_vote_of_a_node_outside_the_configuration_does_not_count():
     cluster[1].step(vote(4, 1, 1))
     cluster[1].step(vote(9, 1, 1))
     assert cluster[1].role is RaftRole.CANDIDATE
-    assert "not in the configuration" in cluster[1].dropped_messages[1]
 
 
 @pytest.mark.parametrize("first", [1, 2])

@@ -1,4 +1,4 @@
-"""Invalid messages are dropped and counted, and leave the state unchanged."""
+"""Invalid messages are dropped and counted, and leave the state unchanged.  Late ones are not counted."""
 
 import copy
 from typing import Any
@@ -60,12 +60,10 @@ INVALID_MESSAGES = {
     "an append at a negative place": changed(APPEND, prev_index=LogIndex(-1)),
     "an append with a negative commit": changed(APPEND, commit=LogIndex(-1)),
     "a heartbeat that commits the impossible": changed(HEARTBEAT, commit=LogIndex(HUGE)),
-    "a reply of a stranger": changed(REPLY, sender=NodeId(9)),
     "an acknowledgement beyond the log": changed(REPLY, index=LogIndex(99)),
     "an acknowledgement below it": changed(REPLY, index=LogIndex(-3)),
     "a hint that cannot be": changed(REPLY, rejected=True, hint_index=LogIndex(HUGE)),
     "a round that has not begun": HeartbeatReply(sender=NodeId(3), to=NodeId(1), term=Term(1), context=5),
-    "a vote of a stranger": VoteReply(sender=NodeId(9), to=NodeId(1), term=Term(1), pre_vote=False, granted=True),
     "a refusal that commits the impossible": VoteReply(
         sender=NodeId(3), to=NodeId(1), term=Term(1), pre_vote=False, granted=False, commit=LogIndex(-1)
     ),
@@ -75,6 +73,14 @@ INVALID_MESSAGES = {
     "a snapshot of a later term": changed(
         SNAPSHOT, metadata=SnapshotMetadata(LogIndex(9), Term(8), Configuration(voters=(NodeId(1),)))
     ),
+}
+
+#: A node that was removed may still answer.  Node 1 cannot tell it from one that was never a member.
+LATE_MESSAGES = {
+    "an acknowledgement": changed(REPLY, sender=NodeId(9)),
+    "an acknowledgement of a later term": changed(REPLY, sender=NodeId(9), term=Term(5)),
+    "an answer to a heartbeat": HeartbeatReply(sender=NodeId(9), to=NodeId(1), term=Term(1)),
+    "a vote": VoteReply(sender=NodeId(9), to=NodeId(1), term=Term(1), pre_vote=False, granted=True),
 }
 
 
@@ -98,6 +104,36 @@ def test_invalid_message_changes_nothing(what: str):
     assert leader.dropped_messages[1]
     cluster.pump(1)
     assert cluster.network == []
+
+
+@pytest.mark.parametrize("what", LATE_MESSAGES)
+def test_late_message_changes_nothing_and_is_not_counted(what: str):
+    cluster = Cluster(3)
+    leader = cluster.elect(1)
+    before = facts(cluster)
+    leader.step(LATE_MESSAGES[what])
+    assert facts(cluster) == before
+    assert leader.dropped_messages == (0, "")
+    cluster.pump(1)
+    assert cluster.network == []
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_late_answer_to_a_read_round_is_not_counted_by_a_former_leader(restarts: bool):
+    """It is still in the same term, but has forgotten its rounds."""
+    cluster = Cluster(3)
+    cluster.elect(1).read_index(1)
+    cluster.pump(1)
+    cluster.settle(2, 3)
+    late = cluster.lose()
+    cluster.cut()
+    if restarts:
+        cluster.restart(1)
+    cluster.tick(12, 1)
+    for message in late:
+        cluster[1].step(message)
+    assert [(message.term, message.context) for message in late] == [(cluster[1].term, 1)] * 2
+    assert cluster[1].dropped_messages == (0, "")
 
 
 @pytest.mark.parametrize("message", [REQUEST, HEARTBEAT, APPEND, REPLY, SNAPSHOT], ids=lambda m: type(m).__name__)

@@ -277,14 +277,15 @@ def test_node_with_a_committed_unapplied_change_does_not_campaign():
     assert cluster[2].role is RaftRole.FOLLOWER
 
 
-def test_replies_of_a_node_outside_the_configuration_are_dropped():
+def test_replies_of_a_node_outside_the_configuration_are_ignored():
     """The leader no longer has a progress record for a removed node whose acknowledgement arrives late."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.change(1, "r3")
     cluster.settle(1, 2)
     leader.step(AppendReply(sender=NodeId(3), to=NodeId(1), term=Term(1), index=LogIndex(3)))
-    assert "not in the configuration" in leader.dropped_messages[1]
+    assert [each.node_id for each in leader.progress()] == [1, 2]
+    assert leader.dropped_messages == (0, "")
 
 
 def test_pending_change_is_dropped_when_its_log_suffix_is_replaced():

@@ -211,6 +211,17 @@ def test_follower_hears_the_commit_index_soon_after_a_snapshot_that_ends_the_log
     assert (cluster[3].applied_index, cluster[3].heard_commit) == (5, heard)
 
 
+def test_late_snapshot_from_before_the_node_joined_is_not_counted_as_invalid():
+    cluster = Cluster(2)
+    cluster.elect(1)
+    cluster.add(3)
+    cluster.change(1, "v3")
+    cluster.tick(3)
+    cluster[3].step(install(3, 1, 2, 1, voters=(1, 2)))
+    assert cluster[3].configuration.voters == (1, 2, 3)
+    assert cluster[3].dropped_messages == (0, "")
+
+
 def test_idle_leader_sends_one_append_for_many_heartbeats():
     cluster = Cluster(3)
     cluster.elect(1)

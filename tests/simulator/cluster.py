@@ -20,7 +20,7 @@ from coord_core.protocol.messages import Acknowledge, ClientMessage, Follow, Ser
 from coord_core.protocol.unions import Command
 from coord_core.raft import RaftConfig
 from coord_core.raft.messages import Configuration, SnapshotMetadata
-from coord_core.replica import Effects, QueueLimits, ReplicaConfig, SnapshotInstalled, SnapshotTaken
+from coord_core.replica import Effects, MessagesDropped, QueueLimits, ReplicaConfig, SnapshotInstalled, SnapshotTaken
 from coord_core.replica.member_ids import everyone
 from coord_core.storage.api import Bootstrap, Identity
 from coord_core.types import LogIndex, NodeId, SessionId, Term
@@ -51,7 +51,7 @@ from tests.simulator.network import Network
 from tests.simulator.node import Node, Pace
 from tests.simulator.operators import Applicant, Operator
 from tests.simulator.shared_node import RENEWAL_WAIT_S, SharedNode
-from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
+from tests.simulator.simulator import MILLISECOND, SECOND, Simulator, Violation
 from tests.simulator.upgrades import RollingUpgrade
 from tests.simulator.workloads.attachments import ProcessFamily
 from tests.simulator.workloads.calls import CallOutcomes
@@ -138,6 +138,8 @@ class Checkers:
         for fact in effects.facts:
             if isinstance(fact, SnapshotTaken | SnapshotInstalled):
                 self.snapshots[type(fact).__name__] += 1
+            elif isinstance(fact, MessagesDropped):
+                raise Violation(f"{node.name} warns of an invalid message, though all nodes are correct: {fact}")
 
     def asked(self, node: Node, connection: Connection, message: ClientMessage) -> None:
         self.leases.keep_alive(connection.number, message)

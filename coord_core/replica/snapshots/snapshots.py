@@ -308,6 +308,8 @@ class Snapshots:
             return None
         if not raft.awaits_log and raft.forgotten is None:
             return None
+        if not raft.leader_id:
+            return None  # consensus would drop a message without a sender as invalid
         return InstallSnapshot(sender=raft.leader_id, to=raft.node_id, term=raft.term, metadata=receiver.info.metadata)
 
     def adopted(self) -> Installed | None:

@@ -132,6 +132,9 @@ def _consensus_metrics(activity: Activity, *, has_followers: bool) -> Iterator[M
             "coord_raft_peer_lag_entries", "Number of log entries that a node does not have yet; only on the leader.", lags
         )
     yield _counter("coord_raft_leader_changes", "Number of times that this node has seen a new leader.", stats.leader_changes)
+    yield _counter(
+        "coord_raft_invalid_messages", "Number of Raft messages that this node has dropped as invalid.", stats.invalid_messages
+    )
     yield _histogram("coord_raft_commit_seconds", "Time until an entry of the leader's log is committed; a sample.", stats.commits)
     yield _histogram("coord_loop_lateness_seconds", "Delay of the node's event loop.", stats.lateness)
 

@@ -14,7 +14,7 @@ from coord_core.protocol.locks import LockAcquire, LockRelease
 from coord_core.protocol.messages import LostEntries, PeerIdentity
 from coord_core.protocol.results import Done
 from coord_core.raft.messages import Append, InstallSnapshot
-from coord_core.replica import RoleChanged, SnapshotConfig, SnapshotOffer, StateReplaced, Vitals
+from coord_core.replica import MessagesDropped, RoleChanged, SnapshotConfig, SnapshotOffer, StateReplaced, Vitals
 from coord_core.replica.health.log_check import SEARCHED_MAX
 from coord_core.replica.proposals import FILLERS_PER_TURN
 from coord_core.server.progress import lag_of
@@ -84,6 +84,27 @@ def test_node_with_entries_that_the_majority_lost_replaces_its_log_once(
     # The divergence may be detected in the node's state first, or in its log.  Either way, it is recorded only once.
     assert set(nodes.found) == {knowing}
     assert nodes.disks[knowing]._times_marked_wrong == 1
+
+
+def test_node_that_loses_its_leader_before_it_replaces_its_log_reports_no_invalid_message() -> None:
+    """The node makes the InstallSnapshot itself, in the name of its leader."""
+    nodes = RollbackCluster(3, NO_SNAPSHOTS)
+    knowing = nodes.elect()
+    nodes.load(20)
+    nodes.wait(nodes.are_in_sync)
+    nodes.forget(knowing, knowing % 3 + 1, (knowing + 1) % 3 + 1, 20)
+    nodes._session = None
+    nodes.load(1)
+    leader = nodes.elect()
+    nodes.start(knowing)
+    nodes.wait(lambda: nodes.replicas[knowing]._snapshots.replacement() is not None)
+    nodes.crash(leader)
+    nodes.settle()
+    nodes.replicas[knowing].leader_connection_lost(NodeId(leader))
+    nodes.advance(500)
+    nodes.start(leader)
+    nodes.wait(lambda: nodes.facts_of(StateReplaced, knowing))
+    assert not nodes.facts_of(MessagesDropped)
 
 
 @pytest.mark.parametrize("restarts", [False, True], ids=["another leader", "another leader that was restarted"])
