@@ -267,12 +267,13 @@ async def test_resign_that_did_not_wait_takes_effect_when_the_elected_task_ends(
 
 
 @ASYNC_ONLY
-async def test_leader_that_resigns_and_closes_in_its_own_body_is_replaced_only_at_its_end(node, shell):
+@pytest.mark.parametrize("grace", [0, 3600])
+async def test_leader_that_resigns_and_closes_in_its_own_body_is_replaced_only_at_its_end(node, shell, grace):
     client, rival = shell.connect(node), shell.connect(node).election("/x")
     election = client.election("/x")
-    async with election.lead() as leading:
+    async with election.lead() as leading, asyncio.timeout(TIMEOUT_S):
         await election.resign()
-        await client.close(grace=0)
+        await client.close(grace=grace)
         assert await rival.is_leader(leading.epoch)
     assert await (await rival.enter()).wait_elected(TIMEOUT_S)
 

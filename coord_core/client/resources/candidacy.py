@@ -197,7 +197,9 @@ class AsyncCandidacy:
         is_own = self._end_error is None and self._work.is_run_by_caller(self._work_key)
         if is_own and self._has_body:
             self._was_given_up = True
-            self._start_work(None)  # the body goes on, even if its task or thread calls `close` next
+            # If a thread calls `close` next, that may be a signal handler that ends the process.  A task goes on with the body.
+            if isinstance(callers.caller(), asyncio.Task):
+                self._work.keep_through_close(self._work_key)
         self._end_locally()
         # A body goes on after the call, which may come from a signal handler.  Other callers know that their work has ended.
         works = self._work.runs(self._work_key) and (self._has_body or not is_own)

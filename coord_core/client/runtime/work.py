@@ -51,6 +51,8 @@ class RunningWork:
         # By resource key: the resource's path, and a weak key of each task or thread that works while holding the resource. An
         # unknown task or thread is listed as None.
         self._running: dict[Hashable, tuple[str, list[Hashable]]] = {}
+        # The keys of the work that goes on even if its own task closes the client.
+        self._kept: set[Hashable] = set()
         #: Callbacks that run when the client starts to close.
         self.on_stop: list[Callable[[], object]] = []
         #: The client is closing: no new work starts.
@@ -89,12 +91,17 @@ class RunningWork:
 
     def discard(self, key: Hashable) -> None:
         self._running.pop(key, None)
+        self._kept.discard(key)
+
+    def keep_through_close(self, key: Hashable) -> None:
+        """Exempt running work from `discard_own`."""
+        self._kept.add(key)
 
     def discard_own(self) -> None:
         """Mark the work of the current task or thread as ended."""
         own = callers.weak_key_of(callers.caller())
         for key, (_, notes) in self._running.copy().items():
-            if own in notes:
+            if own in notes and key not in self._kept:
                 notes[:] = [reference for reference in notes if reference != own]
                 if not notes:
                     self.discard(key)
