@@ -21,7 +21,7 @@ from coord_core.types import LogIndex, NodeId, Term
 #: After failed elections, the election timeout is at most this many times the configured one: 10 to 20 s by default.
 BACKOFF_MAX = 32
 #: Failed elections are forgotten if the next one starts more than this many configured timeouts after the last.
-FORGET_AFTER_TIMEOUTS = 4 * BACKOFF_MAX
+FORGET_AFTER_TIMEOUTS = 8 * BACKOFF_MAX
 
 
 class RaftRole(Enum):
