@@ -189,13 +189,61 @@ def test_leadership_transfer_is_aborted_after_the_election_timeout_plus_extra_ti
     assert (leader.transferee, leader.role) == (0, RaftRole.LEADER)
 
 
-@pytest.mark.parametrize(("write_ticks", "message_ticks"), [(1_180, 0), (0, 98), (400, 98)], ids=["disks", "network", "both"])
-def test_majority_elects_a_leader_at_the_bounds_of_the_guarantee(write_ticks: int, message_ticks: int) -> None:
-    """With the default tick of 50 ms: writes of 59 s, round trips of 9.8 s, and such round trips with writes of 20 s."""
-    cluster = SlowCluster(3)
-    cluster.write_ticks = dict.fromkeys(cluster.servers, write_ticks)
-    cluster.message_ticks = message_ticks
-    hour = 72_000
-    assert cluster.run(hour, cluster.has_leader)
-    cluster.kill_leader()
-    assert cluster.run(hour, cluster.has_leader)
+TICKS_PER_SECOND = 20
+HOUR = 3_600 * TICKS_PER_SECOND
+
+#: The bounds in docs/guarantees.md: the number of nodes, and the seconds of the longest write and of the longest round trip.
+#: They have a margin: votes can split for an hour if writes take longer than the longest timeout, which is about 20 s.
+BOUNDS = [(3, 15, 10), (5, 10, 5)]
+
+
+def elect_twice(cluster: SlowCluster, *, is_noticed: bool) -> None:
+    """Require a leader from the start, and another one after its death, from the smallest majority."""
+    assert cluster.run(HOUR, cluster.has_leader)
+    cluster.kill_leader(is_noticed=is_noticed)
+    if len(cluster.servers) == 5:
+        cluster.crash(max(cluster.servers.keys() - cluster.down))
+    assert cluster.run(HOUR, cluster.has_leader)
+
+
+@pytest.mark.quick(2, more=0)
+@pytest.mark.parametrize(("size", "write_s", "round_trip_s"), BOUNDS)
+@pytest.mark.parametrize("seed", range(20))
+def test_majority_elects_a_leader_at_the_bounds_of_the_guarantee(size: int, write_s: int, round_trip_s: float, seed: int) -> None:
+    """Equal disks keep the candidates in step, so they split the vote most often."""
+    cluster = SlowCluster(size, seed)
+    cluster.write_ticks = dict.fromkeys(cluster.servers, write_s * TICKS_PER_SECOND)
+    cluster.message_ticks = round(round_trip_s * TICKS_PER_SECOND / 2)
+    elect_twice(cluster, is_noticed=seed % 2 == 0)
+
+
+def generated_cluster(size: int, write_s: int, round_trip_s: float, seed: int) -> SlowCluster:
+    """Return a cluster with equal or different disks, whose writes and round trips take at most these times."""
+    rng = random.Random(seed)
+    cluster = SlowCluster(size, seed)
+    slowest = rng.randint(0, write_s * TICKS_PER_SECOND)
+    cluster.write_ticks = dict.fromkeys(cluster.servers, slowest)
+    if rng.random() < 0.5:
+        cluster.write_ticks = {node: rng.choice((0, slowest, rng.randint(0, slowest))) for node in cluster.servers}
+    cluster.message_ticks = rng.randint(0, round(round_trip_s * TICKS_PER_SECOND / 2))
+    return cluster
+
+
+@pytest.mark.quick(8, more=0)
+@pytest.mark.parametrize(("size", "write_s", "round_trip_s"), BOUNDS)
+@pytest.mark.parametrize("seed", range(150))
+def test_majority_elects_a_leader_inside_the_bounds_of_the_guarantee(
+    size: int, write_s: int, round_trip_s: float, seed: int
+) -> None:
+    elect_twice(generated_cluster(size, write_s, round_trip_s, seed), is_noticed=seed % 2 == 0)
+
+
+@pytest.mark.quick(1, more=0)
+@pytest.mark.parametrize("seed", range(10))
+def test_backoff_outlasts_a_term_of_very_slow_writes(seed: int) -> None:
+    """Two of three nodes, writes of 45 s, round trips of 0.4 s.  If the nodes forget their failed elections, all votes split."""
+    cluster = SlowCluster(3, seed)
+    cluster.write_ticks = dict.fromkeys(cluster.servers, 45 * TICKS_PER_SECOND)
+    cluster.message_ticks = 4
+    cluster.crash(3)
+    assert cluster.run(HOUR, cluster.has_leader)
