@@ -54,6 +54,16 @@ class Scene:
 
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), client.driver().loop))
 
+    def cut_connection(self):
+        driver = getattr(self.caller, "_inner", self.caller).driver()
+
+        def cut():
+            connection = driver.connector.connection
+            if connection is not None and connection.transport is not None:
+                connection.transport.abort()
+
+        driver.run_soon(cut)
+
     async def stall(self, rng):
         """Let the disk stall now and then, until cancelled."""
         try:
@@ -183,6 +193,8 @@ async def poll_results(scene, rng):
                 return await scene.shell.go(work.result, timeout_of(rng))
             if rng.random() < 0.1:
                 await scene.crowd()
+            if rng.random() < 0.02:
+                scene.cut_connection()
 
     assert await asyncio.gather(*map(poll, works)) == list(range(COUNT))
 

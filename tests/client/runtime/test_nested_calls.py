@@ -10,9 +10,9 @@ from itertools import count
 import pytest
 
 import coord_core
-from coord_core import Consistency, RemoteError
+from coord_core import Consistency, RemoteError, TimedOut
 from coord_core.client.resources.remote_calls import RUNNING_MAX
-from tests.client.shells import AsyncShell
+from tests.client.shells import ASYNC_ONLY, AsyncShell
 from tests.support import tiers
 from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.waiting import until_async
@@ -76,6 +76,31 @@ async def test_join_listeners_of_members_that_join_concurrently_can_call_every_m
         assert [reasons(member) for member in members] == [[]] * 3
         assert answers == ["hello"] * 9 * joins
         await soon(*(shell.go(member.leave) for member in members))
+
+
+@ASYNC_ONLY
+async def test_listener_that_waits_for_a_result_after_a_timeout_elsewhere_causes_no_deadlock(shell, node):
+    worker, caller, may_publish, results = shell.connect(node), shell.connect(node), asyncio.Event(), []
+    group = worker.group("/g")
+
+    @group.callback()
+    async def publish():
+        await may_publish.wait()
+        return reasons(await atomic(worker, "/t").publish(b"", timeout=NEVER_S))
+
+    async def wait_for_result(message):
+        if message.offset == 0:
+            results.append(await work.result())
+
+    work = await caller.group("/g").member(await group.join()).schedule(0, "publish")
+    with pytest.raises(TimedOut):
+        await work.result(0)
+    await caller.topic("/t").on_message(wait_for_result)
+    await caller.topic("/t").publish(b"")
+    await until_async(lambda: work._request is not None and work._request._within)
+    await caller.value("/v").set(b"")  # the leader has got the listener's request
+    may_publish.set()
+    assert await until_async(lambda: results, timeout_s=TIMEOUT_S) == [["deadlock"]]
 
 
 async def test_join_listener_can_call_the_new_member_in_a_cluster_below_machine_version_4(shell, nodes):
