@@ -58,6 +58,8 @@ class ClaimChecks:
     void: set[tuple[str, int]] = field(default_factory=set)
     #: The highest fencing token of each semaphore.
     granted: dict[str, int] = field(default_factory=dict)
+    #: The limit of each semaphore after the last entry.
+    limits: dict[str, int] = field(default_factory=dict)
     buckets: dict[str, Bucket] = field(default_factory=dict)
     #: Requests that a rate limiter has granted.
     spent: set[tuple[AttachmentId, RequestNumber]] = field(default_factory=set)
@@ -163,8 +165,10 @@ class ClaimChecks:
             raise Violation(f"{path} cannot be looked at: {state}")
         for party in (*state.holders, *state.waiters):
             self._check_session_alive(machine, path, party)
+        former_limit = self.limits.pop(path, 0)
         if state.limit is None:
             return
+        self.limits[path] = state.limit
         taken = sum(party.permits for party in state.holders)
         if taken != state.taken:
             raise Violation(f"{path}: {state.taken} permits are said to be taken, {taken} are")
@@ -173,7 +177,8 @@ class ClaimChecks:
         if newest > before:
             self.granted[path] = newest
             self._count_event("permits")
-            if taken > state.limit:
+            # An entry first ends the waits that have timed out, which can grant permits.  Then its command may lower the limit.
+            if taken > max(former_limit, state.limit):
                 raise Violation(f"{path}: {taken} permits were held when one more was granted, there are {state.limit}")
         late = [party for party in state.waiters if party.token <= self.granted.get(path, 0)]
         if late:
