@@ -120,9 +120,8 @@ class Core:
         self.claimed: dict[tuple[str, str], OwnClaim] = {}
         # Those of them that have ended with an earlier session.
         self._lost_claims: set[OwnClaim] = set()
-        #: The consumer groups for which a subscription's commit may still take effect, although its caller has left; each with the
-        #: number of its topic.  The keys are as in `claimed`.
-        self.unconfirmed_commits: dict[tuple[str, str], TopicNumber] = {}
+        #: The consumer groups for which a commit may still take effect, although its caller has left.  See `claimed` for the form.
+        self.unconfirmed_commits: set[tuple[str, str]] = set()
         #: Maps a path and a consumer group name to the state that this client's consumers of that group share.
         self.sharing: weakref.WeakValueDictionary[tuple[str, str], Any] = weakref.WeakValueDictionary()
         #: The read-write lock grants of each task or thread in this session, by full path and `callers.job_of`.

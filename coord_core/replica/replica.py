@@ -931,7 +931,7 @@ class Replica:
         elif type(command) is SetMachineVersion:
             if self._leader_state is not None:
                 self._leader_state.raises_version = False
-            self._schedule_all_components()
+                self._schedule_all_components()
             if index > self._restored_commit:
                 effects.facts.append(VersionRaised(index, self.machine.version))
                 # Store the commit index now, or the next start of an idle node would take this entry for a new one.

@@ -101,10 +101,16 @@ class Subscription(Iterator[M], Generic[M]):
                 they were read again. The call commits nothing. Iteration continues at the
                 group's position when this one becomes the consumer again.
             OutcomeUnknown, SessionExpired: The commit may have been stored. Repeat it before the
-                next read, or check the topic's `committed` before you undo any work.
+                next read. For a topic, check `committed` before you undo any work.
             CoordError: As every call does.
         """
-        self._client.run(self._inner.commit)
+        try:
+            self._client.run(self._inner.commit)
+        except CoordError:
+            raise
+        except BaseException:  # an interruption may come before the client's thread has started the commit
+            self._client.send(self._note_failed_commit)
+            raise
 
     def is_consumer_locally(self) -> bool:
         """Return whether this process is the group's consumer, as far as it knows.
@@ -137,6 +143,9 @@ class Subscription(Iterator[M], Generic[M]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None, hold: Hold
     ) -> None:
         self._client.end(lambda: hold.end(lambda: self._inner.__aexit__(kind, error, trace)))
+
+    async def _note_failed_commit(self) -> None:
+        self._inner._note_failed_commit()
 
     async def _requeue_message(self, message: M) -> None:
         self._inner._take_back(message)

@@ -10,6 +10,7 @@ Rules:
 import asyncio
 import contextlib
 import weakref
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from coord_core.client.core import OwnClaim
@@ -18,8 +19,8 @@ from coord_core.errors import (
     CoordError,
     InvalidRequest,
     NotFound,
-    NotHolder,
     OutcomeUnknown,
+    RetryableError,
     SessionExpired,
     Unavailable,
     UnsupportedVersion,
@@ -47,6 +48,8 @@ _Change: TypeAlias = TopicClaim | TopicCommit | TopicRelease
 
 #: A wildcard topic number, which matches any topic at the path.
 ANY = TopicNumber(0)
+#: A number that matches no topic.  A topic's number is the index of the entry that creates it, and a session is opened before that.
+_NO_TOPIC = TopicNumber(1)
 
 
 class Position(NamedTuple):
@@ -163,32 +166,25 @@ class ConsumerGroup:
         topic = topic or self._claimed_topic()
         result = await self._apply_change(TopicCommit(self._full_path, self._name, offset, seek, topic, missed))
         assert isinstance(result, Committed)
+        self._client.unconfirmed_commits.discard(self._key)
         return result.offset
 
-    async def commit_for_consumer(self, offset: int, topic: TopicNumber, missed: int) -> None:
-        """Like `commit`, and remember an unknown outcome for `committed`."""
+    @contextlib.contextmanager
+    def watching_commit(self) -> Iterator[None]:
+        """Return a context for a program's own commit.  If the commit's outcome is unknown, `committed` waits until it is known."""
         try:
-            await self.commit(offset, topic=topic, missed=missed)
+            yield
         except (OutcomeUnknown, asyncio.CancelledError):
-            self._client.unconfirmed_commits[self._key] = topic
+            self._client.unconfirmed_commits.add(self._key)
             raise
-        self._client.unconfirmed_commits.pop(self._key, None)
 
     async def committed(self) -> int | None:
-        """Return the position, once it is certain whether the last commit of this client's consumer counts."""
-        position = await self._read_position()
-        topic = self._client.unconfirmed_commits.get(self._key)
-        if position is None or topic is None:
-            return position
-        # A read can overtake a commit that the leader is still writing, but another write cannot.  Offset 0 moves no position.
-        try:
-            await self.commit(0, topic=topic)
-        except (NotHolder, NotFound):
-            pass  # these answers come from the log, too
-        except (OutcomeUnknown, SessionExpired) as error:
-            raise Unavailable(f"it is not known yet whether the last commit of {self._name} was stored: {error.message}") from error
-        self._client.unconfirmed_commits.pop(self._key, None)
-        return await self._read_position()
+        """Return the position, once it is certain whether the program's last commit counts."""
+        state = await self._fetch_state()
+        if self._key in self._client.unconfirmed_commits:
+            await self._wait_for_earlier_writes()
+            state = await self._fetch_state()
+        return next((group.committed for group in state.groups if group.name == self._name), None)
 
     async def release(self, *, only_new: bool = False) -> None:
         """Stop being the consumer. `only_new`: unless this client was the consumer before the last claim, too."""
@@ -207,9 +203,15 @@ class ConsumerGroup:
         own = self._claimed.get(self._key)
         return ANY if own is None else own.topic
 
-    async def _read_position(self) -> int | None:
-        state = await self._fetch_state()
-        return next((group.committed for group in state.groups if group.name == self._name), None)
+    async def _wait_for_earlier_writes(self) -> None:
+        """Write an entry that changes nothing.  A read can overtake a commit that the leader is still writing, but this cannot."""
+        try:
+            await self._apply_change(TopicRelease(self._full_path, self._name, _NO_TOPIC))
+        except NotFound:
+            pass
+        except (OutcomeUnknown, SessionExpired, RetryableError) as error:
+            raise Unavailable(f"it is not known yet whether the last commit of {self._name} was stored: {error.message}") from error
+        self._client.unconfirmed_commits.discard(self._key)
 
     async def _fetch_state(self) -> TopicState:
         state: TopicState = await self._client.driver().ask(TopicInfo(self._full_path))

@@ -120,6 +120,9 @@ class Source(Protocol[M]):
     async def commit(self, offset: int, missed: int) -> None:
         """`missed`: how many of the messages since the last commit were deleted before they were fetched."""
 
+    def watching_commit(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context for a commit whose outcome the program may look up afterwards."""
+
     async def fetch(self, start: int) -> Fetched[M]: ...
 
     def message(self, number: int, record: TopicRecord) -> M:
@@ -398,15 +401,20 @@ class Consumer(AsyncIterator[M], Generic[M]):
                 they were read again. The call commits nothing. Iteration continues at the
                 group's position when this one becomes the consumer again.
             OutcomeUnknown, SessionExpired: The commit may have been stored. Repeat it before the
-                next read, or check the topic's `committed` before you undo any work.
+                next read. For a topic, check `committed` before you undo any work.
             CoordError: As every call does.
         """
         try:
-            await self._commit_without_rewind()
+            with self._source.watching_commit():
+                await self._commit_without_rewind()
         except BaseException:
-            self._has_failed_commit = self._processed_offset is not None
+            self._note_failed_commit()
             raise
         self._has_failed_commit = False
+
+    def _note_failed_commit(self) -> None:
+        has_batch = self._processed_offset is not None or self._current_message is not None
+        self._has_failed_commit = self._is_group and has_batch
 
     async def _commit_without_rewind(self) -> None:
         """`commit`, for a caller that undoes nothing if it fails.  Then a later commit covers the same messages."""

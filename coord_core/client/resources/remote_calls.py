@@ -212,8 +212,9 @@ class AsyncScheduledWork:
         self._is_settled = False
         # An outcome that has arrived for a blocking caller that was interrupted.
         self._unread: object = None
-        # The task that waits in `result`.
+        # The task that waits in `result`, and its `cancelling()` count when it started to wait.
         self._waiter: asyncio.Task[Any] | None = None
+        self._waiter_cancellations = 0
 
     def __del__(self) -> None:
         if self._request is not None:
@@ -292,11 +293,13 @@ class AsyncScheduledWork:
         """Return the cluster's answer to `WorkAwait`.  If the caller is cancelled, the next one continues with the same request."""
         driver = self._client.driver()
         driver.check_loop()
-        if self._waiter is not None and not self._waiter.cancelling():
+        if self._waiter is not None and self._waiter.cancelling() <= self._waiter_cancellations:
             raise NotFound(f"work {self.work} of {self._full_path} is waited for already", path=self._full_path, work=self.work)
         if self._request is not None and self._request.has_failed():
             self._request = None
         waiter = self._waiter = asyncio.current_task()
+        assert waiter is not None
+        self._waiter_cancellations = waiter.cancelling()
         try:
             with Wait(driver) as wait:
                 return await self._ask_until_answered(driver, wait.within)

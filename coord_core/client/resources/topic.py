@@ -407,9 +407,11 @@ class AsyncDistributedTopic(Handle):
                 message was read.
             InvalidRequest: The offset is behind the end of the topic.
         """
-        if isinstance(offset, TopicMessage):
-            return await self._consumer_group(group).commit(offset.offset + 1, topic=TopicNumber(offset.topic_number))
-        return await self._consumer_group(group).commit(check_int("offset", offset))
+        consumers = self._consumer_group(group)
+        with consumers.watching_commit():
+            if isinstance(offset, TopicMessage):
+                return await consumers.commit(offset.offset + 1, topic=TopicNumber(offset.topic_number))
+            return await consumers.commit(check_int("offset", offset))
 
     async def seek(self, group: str, to: From | TopicMessage) -> int:
         """Let a group continue from another place, forward or back; return the offset.
@@ -437,10 +439,10 @@ class AsyncDistributedTopic(Handle):
     async def committed(self, group: str) -> int | None:
         """Return the offset of the next message for a group; None if it has committed nothing.
 
-        If a commit of this client's subscription has an unknown outcome, this waits until it is known.
+        If a `commit` of this client has ended with an unknown outcome, this waits until it is known.
 
         Raises:
-            Unavailable: The cluster did not answer; try again.
+            Unavailable: The cluster did not answer, or the outcome is not known yet; try again.
         """
         return await self._consumer_group(group).committed()
 
@@ -563,7 +565,10 @@ class _TopicSource:
         await self._topic.release(self._group)
 
     async def commit(self, offset: int, missed: int) -> None:
-        await self._topic._consumer_group(self._group).commit_for_consumer(offset, self._number, missed)
+        await self._topic._consumer_group(self._group).commit(offset, topic=self._number, missed=missed)
+
+    def watching_commit(self) -> contextlib.AbstractContextManager[None]:
+        return self._topic._consumer_group(self._group).watching_commit()
 
     async def fetch(self, start: int) -> Fetched[TopicMessage]:
         fetched = await self._topic._fetch(start, None, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)

@@ -9,8 +9,10 @@ import pytest
 
 from coord_core import OutcomeUnknown, OutgoingMessage, Unavailable
 from coord_core.client import for_plugins
+from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.resources.consumer_group import ConsumerGroup
 from coord_core.protocol.topics import TopicCommit
+from tests.client.interrupting import TimeLimitExceeded
 from tests.client.shells import ASYNC_ONLY, SyncShell
 from tests.client.topic_calls import close
 from tests.support.fake_cluster import TIMEOUT_S
@@ -40,6 +42,10 @@ class Scene:
         self.failures.append(failure)
         with pytest.raises(FAILURES[failure][0]):
             await self.shell.go(self.messages.commit)
+
+    async def let_requests_arrive(self):
+        for _ in range(2):
+            await self.shell.go(self.topic.info)
 
     async def position(self):
         return await self.shell.go(self.topic.committed, GROUP)
@@ -140,8 +146,7 @@ async def test_check_of_the_position_waits_for_a_commit_that_is_still_being_writ
     await scene.read(5)
     disk.clear()
     committing = asyncio.ensure_future(scene.messages.commit())
-    for _ in range(2):  # the node has got the commit
-        await scene.topic.info()
+    await scene.let_requests_arrive()
     if is_session_lost:
         pause()
     else:
@@ -149,10 +154,62 @@ async def test_check_of_the_position_waits_for_a_commit_that_is_still_being_writ
     with pytest.raises((OutcomeUnknown, asyncio.CancelledError)):
         await committing
     checking = asyncio.ensure_future(scene.position())
-    for _ in range(2):
-        await scene.topic.info()
+    await scene.let_requests_arrive()
     disk.set()
     assert (await checking, await scene.read(1)) == (5, [5])
+
+
+@ASYNC_ONLY
+async def test_check_of_the_position_waits_for_a_commit_of_an_offset(shell, node_with_disk):
+    addresses, disk = node_with_disk
+    scene = Scene(shell, addresses)
+    await scene.begin()
+    disk.clear()
+    committing = asyncio.ensure_future(scene.topic.commit(GROUP, 5))
+    await scene.let_requests_arrive()
+    committing.cancel()
+    await asyncio.wait([committing])
+    checking = asyncio.ensure_future(scene.position())
+    await scene.let_requests_arrive()
+    disk.set()
+    assert await checking == 5
+
+
+async def test_check_of_the_position_keeps_the_claim(scene):
+    await scene.begin()
+    await scene.read(5)
+    await scene.fail_commit("lost")
+    assert await scene.position() == 0
+    assert await scene.shell.go(scene.other.claim, GROUP) is None
+
+
+@ASYNC_ONLY
+async def test_check_of_the_position_is_only_a_read_after_an_automatic_commit(shell, node_with_disk):
+    addresses, disk = node_with_disk
+    scene = Scene(shell, addresses)
+    await scene.begin(commit=True)
+    await scene.read(COUNT)
+    disk.clear()
+    reading = asyncio.ensure_future(anext(scene.messages))
+    await scene.let_requests_arrive()
+    reading.cancel()
+    await asyncio.wait([reading])
+    assert await asyncio.wait_for(scene.position(), TIMEOUT_S) == 0
+
+
+@pytest.mark.parametrize("shell", [SyncShell], indirect=True)
+@pytest.mark.parametrize("count", [1, 5])
+async def test_commit_that_is_interrupted_before_it_starts_lets_the_batch_come_again(scene, monkeypatch, count):
+    def interrupt(*_):
+        raise TimeLimitExceeded
+
+    await scene.begin()
+    await scene.read(count)
+    with monkeypatch.context() as patch:
+        patch.setattr(Bridge, "run", interrupt)
+        with pytest.raises(TimeLimitExceeded):
+            await scene.shell.go(scene.messages.commit)
+    assert await scene.read(1) == [0]
 
 
 @pytest.mark.quick(2, more=4)

@@ -116,6 +116,25 @@ async def test_result_survives_a_cancelled_caller(scene, is_awaited):
     assert await work.result(TIMEOUT_S) == 7
 
 
+@ASYNC_ONLY
+async def test_task_that_waits_during_its_cleanup_shares_the_result_with_nobody(scene):
+    work = await scene.schedule(0)
+    scene.disk.clear()
+
+    async def clean_up():
+        asyncio.current_task().cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return await work.result()
+
+    waiting = asyncio.ensure_future(clean_up())
+    await scene.caller.value("/v").get()
+    with pytest.raises(OutcomeUnknown):
+        await work.result(0)
+    scene.disk.set()
+    assert await waiting == 7
+
+
 async def test_result_survives_the_last_member_after_a_timeout(scene):
     work = await scene.schedule(0)
     await scene.finish_due_calls()
