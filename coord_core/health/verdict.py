@@ -760,6 +760,7 @@ def _check_unloaded_files(facts: _ClusterSummary) -> Iterator[Finding]:
 
 
 _RESTART_ADVICE = "A rolling restart may go on despite this warning"
+_FAILOVER_RISK = "But unless the next leader has a higher limit, refused programs can take the connections of lock holders"
 
 
 def _check_connections(facts: _ClusterSummary) -> Iterator[Finding]:
@@ -775,7 +776,7 @@ def _check_connections(facts: _ClusterSummary) -> Iterator[Finding]:
         is_full = count - facts.asking_connections >= most
         if is_full and status is facts.leader:
             what = f"it has its maximum of {most} client connections, so new programs get no session"
-            yield Finding(what, f"{to_do}.  {_RESTART_ADVICE}", WARNING, FindingKind.CONNECTIONS, status.node)
+            yield Finding(what, f"{to_do}.  {_RESTART_ADVICE}.  {_FAILOVER_RISK}", WARNING, FindingKind.CONNECTIONS, status.node)
         elif count >= most * NEARLY_FULL_SHARE:
             what = f"it has {count} client connections.  From {most} on, more programs get no session"
             yield Finding(what, to_do, NOTICE, FindingKind.CONNECTIONS, status.node)

@@ -52,6 +52,8 @@ if TYPE_CHECKING:
     from coord_core.client.runtime.driver import Driver
 
 logger = logging.getLogger("coord.client")
+#: For mistakes in a subscription's start.  The command line shows these, although it hides the client's other warnings.
+start_logger = logging.getLogger("coord.client.start")
 
 M = TypeVar("M")
 
@@ -748,9 +750,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
     def _warn_if_start_is_beyond(self, end: int) -> None:
         start, self._unchecked_start = self._unchecked_start, 0
         if start > end:
-            logger.warning(
+            start_logger.warning(
                 "a subscription of %s starts at offset %d, but the topic ends at %d, so it can miss messages. "
-                "To start at a time, pass a datetime. After a restore, or if the topic was deleted, old offsets are not valid",
+                "A number is an offset, never a Unix time. After a restore or a deletion of the topic, old offsets are not valid",
                 *(self._source.full_path, start, end),
             )
 

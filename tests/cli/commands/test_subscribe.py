@@ -42,6 +42,15 @@ def first_line(process: "subprocess.Popen[str]") -> str:
 
 
 @pytest.mark.more
+@pytest.mark.parametrize("group", [(), ("--group", "new")])
+def test_start_beyond_the_end_is_reported_without_verbose(cluster, client, group):
+    path = f"/beyond/{len(group)}"
+    client.topic(path).publish(b"")
+    with subscribing(cluster.url, path, *group, "--from", "1800000000", "--", "cat") as process:
+        assert "starts at offset 1800000000, but the topic ends at 1" in process.stderr.readline()
+
+
+@pytest.mark.more
 def test_command_gets_the_payload_on_stdin_and_the_message_metadata_in_its_environment(
     cluster: Dev, client: coord_core.Client
 ) -> None:
