@@ -760,7 +760,7 @@ def _check_unloaded_files(facts: _ClusterSummary) -> Iterator[Finding]:
 
 
 _RESTART_ADVICE = "A rolling restart may go on despite this warning"
-_FAILOVER_RISK = "But unless the next leader has a higher limit, refused programs can take the connections of lock holders"
+_FAILOVER_RISK = "But unless the next leader has room for all programs, refused programs can take the connections of lock holders"
 
 
 def _check_connections(facts: _ClusterSummary) -> Iterator[Finding]:

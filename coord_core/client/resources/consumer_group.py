@@ -164,9 +164,11 @@ class ConsumerGroup:
         `TopicCommit`.
         """
         topic = topic or self._claimed_topic()
+        follows_unconfirmed = self._key in self._client.unconfirmed_commits
         result = await self._apply_change(TopicCommit(self._full_path, self._name, offset, seek, topic, missed))
         assert isinstance(result, Committed)
-        self._client.unconfirmed_commits.discard(self._key)
+        if follows_unconfirmed:
+            self._client.unconfirmed_commits.discard(self._key)
         return result.offset
 
     @contextlib.contextmanager
@@ -210,7 +212,7 @@ class ConsumerGroup:
         except NotFound:
             pass
         except (OutcomeUnknown, SessionExpired, RetryableError) as error:
-            raise Unavailable(f"it is not known yet whether the last commit of {self._name} was stored: {error.message}") from error
+            raise Unavailable(f"it is not known yet whether the last commit of {self._name} was stored; try again") from error
         self._client.unconfirmed_commits.discard(self._key)
 
     async def _fetch_state(self) -> TopicState:
