@@ -10,7 +10,7 @@ Rules:
 import asyncio
 import contextlib
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from coord_core.client.core import OwnClaim
@@ -75,7 +75,9 @@ class Sharing:
     For the cluster they are one process, which claims the group once. The last of them releases it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, watching_commit: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext) -> None:
+        #: See `ConsumerGroup.watching_commit`.  A parking lot needs none, because no call returns its position.
+        self.watching_commit = watching_commit
         #: This lock is held while a consumer acquires the group, or commits and releases it.
         self.turn = asyncio.Lock()
         self.consumers: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -109,7 +111,7 @@ class ConsumerGroup:
     @property
     def sharing(self) -> Sharing:
         """The state that this client's consumers of the group share."""
-        sharing: Sharing = self._client.sharing.setdefault(self._key, Sharing())
+        sharing: Sharing = self._client.sharing.setdefault(self._key, Sharing(self.watching_commit))
         return sharing
 
     async def claim(self, *, takeover: bool = False, origin: Position | None = None) -> Claim | None:

@@ -122,9 +122,6 @@ class Source(Protocol[M]):
     async def commit(self, offset: int, missed: int) -> None:
         """`missed`: how many of the messages since the last commit were deleted before they were fetched."""
 
-    def watching_commit(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context for a commit whose outcome the program may look up afterwards."""
-
     async def fetch(self, start: int) -> Fetched[M]: ...
 
     def message(self, number: int, record: TopicRecord) -> M:
@@ -407,7 +404,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             CoordError: As every call does.
         """
         try:
-            with self._source.watching_commit():
+            with self._source.sharing.watching_commit():
                 await self._commit_without_rewind()
         except BaseException:
             self._note_failed_commit()

@@ -5,7 +5,6 @@ A process that finds a lock taken parks its work and does something else. When t
 key is *called*: the lot's consumer gets it.
 """
 
-import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -464,9 +463,6 @@ class _ParkingSource:
 
     async def commit(self, offset: int, missed: int) -> None:
         await self._lot.commit(offset)
-
-    def watching_commit(self) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext()  # no call returns the position of a lot
 
     async def fetch(self, start: int) -> Fetched[Piece]:
         fetched = await self._lot._fetch(max(0, start))

@@ -567,9 +567,6 @@ class _TopicSource:
     async def commit(self, offset: int, missed: int) -> None:
         await self._topic._consumer_group(self._group).commit(offset, topic=self._number, missed=missed)
 
-    def watching_commit(self) -> contextlib.AbstractContextManager[None]:
-        return self._topic._consumer_group(self._group).watching_commit()
-
     async def fetch(self, start: int) -> Fetched[TopicMessage]:
         fetched = await self._topic._fetch(start, None, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)
         found = [(message.offset, message) for message in messages(fetched)]
