@@ -3,7 +3,9 @@
 import logging
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -36,18 +38,19 @@ class DerivedCertificate:
         self._secret = secret
         self._get_hosts = get_hosts
         self._hosts = get_hosts()
-        self._renewed = Renewed(self._issue, LIFETIME)
+        self._renewed = Renewed(partial(self._issue, self._hosts), LIFETIME)
 
     def __call__(self) -> ssl.SSLContext:
         hosts = self._get_hosts()
         if hosts != self._hosts:
-            self._hosts = hosts
-            self._renewed = Renewed(self._issue, LIFETIME)
+            with suppress(OSError):  # if too many files are open, keep the old certificate; the next call tries again
+                self._renewed = Renewed(partial(self._issue, hosts), LIFETIME)
+                self._hosts = hosts
         return self._renewed.get()
 
-    def _issue(self) -> ssl.SSLContext:
+    def _issue(self, hosts: tuple[str, ...]) -> ssl.SSLContext:
         context = _server_context()
-        load_from_memory(context, *self._secret.issue(CLIENT_URI, "console", self._hosts, LIFETIME))
+        load_from_memory(context, *self._secret.issue(CLIENT_URI, "console", hosts, LIFETIME))
         return context
 
 

@@ -1,5 +1,6 @@
 """`coord console` as a process."""
 
+import errno
 import os
 import signal
 import socket
@@ -10,6 +11,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -115,6 +117,17 @@ def test_certificate_on_a_database_is_replaced_when_the_machine_gets_its_address
     assert (hosts.get(), certificate()) == (balancers, early)
     monkeypatch.setattr(own_address, "_reachable_host", lambda _: "192.0.2.7")
     assert hosts.get() == ("192.0.2.7",)
+    assert certificate() is not early
+
+
+def test_certificate_for_new_hosts_is_issued_later_if_too_many_files_are_open(monkeypatch):
+    hosts = []
+    certificate = DerivedCertificate(Derived(new_secret()), lambda: tuple(hosts))
+    early = certificate()
+    hosts.append("192.0.2.7")
+    with monkeypatch.context() as patch:
+        patch.setattr("coord_core.console.certificate.load_from_memory", Mock(side_effect=OSError(errno.EMFILE, "Too many")))
+        assert certificate() is early
     assert certificate() is not early
 
 
