@@ -23,6 +23,7 @@ from coord_core.server.net.peers import BACKOFF_S_MAX
 from coord_core.server.server import Server
 from coord_core.server.systemd import Reporter
 from coord_core.system.event_loop import loop_factory
+from coord_core.system.malloc import map_large_blocks
 
 __all__ = ["Server", "serve"]
 
@@ -56,13 +57,14 @@ def serve(config: ServerConfig, companion: Callable[[Server], Companion] | None 
     At SIGHUP, it reads its tokens and certificates again.
 
     Call this once per process, in the main thread: it sets signal handlers, the limit of open files, the interpreter's switch
-    interval and the garbage collector.
+    interval, the garbage collector and the options of malloc.
     """
     # systemd's watchdog ends a node that hangs with SIGABRT.  The node then prints where it hung.
     faulthandler.enable(2)
     ignore_invalid_server_names()
     config = reserve_files_for_nodes(config, _raise_file_limit())
     _shorten_switch_interval()
+    map_large_blocks()
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_serve(config, companion))
 

@@ -7,5 +7,6 @@
 - `greenlets`: how to wait and start threads where gevent or eventlet has patched the process.
 - `event_loop`: chooses between uvloop and asyncio's own loop.  `thread_loop`: makes the loop of a background thread.
 - `atomic_file`: replaces a file in one step.
+- `malloc`: keeps the heap from growing.
 - `interpreter`: starts another Python that finds the same modules.
 """

@@ -92,7 +92,7 @@ class TlsHandshake(asyncio.Protocol):
 
     def __init__(
         self,
-        make: Callable[["TlsHandshake"], asyncio.Protocol],
+        make: Callable[["TlsHandshake"], asyncio.BaseProtocol],
         context: ssl.SSLContext,
         timeout_s: float,
         limiter: ConnectionLimiter,

@@ -42,6 +42,8 @@ HELLO_BYTES_MAX = 64 * 1024
 #: Maximum number of refused connections whose socket is still open.  Such a connection waits until its refusal is sent, or until
 #: TLS is shut down.
 REFUSED_MAX = 500
+#: Maximum number of bytes that are read from a connection at once.
+READ_BYTES_MAX = 256 * 1024
 
 
 class ConnectionHandler(Protocol):
@@ -82,6 +84,8 @@ class AcceptedConnections:
         self.wrong_tokens = WrongTokens()
         #: Limits the log lines about refusals: a refused client may try again for days.
         self.refusals = LogLimiter()
+        #: All connections read into this buffer, and copy their data out of it at once.
+        self.read_buffer = memoryview(bytearray(READ_BYTES_MAX))
         self._one_closed = asyncio.Event()
 
     async def emptied(self) -> None:
@@ -127,8 +131,27 @@ class AcceptedConnections:
             self._audit.refuse_connection(who, error)
 
 
-class AcceptedConnection(asyncio.Protocol):
-    """One accepted connection."""
+class _ClosedTransport(asyncio.Transport):
+    """Replaces the transport of a connection that has ended."""
+
+    def is_closing(self) -> bool:
+        return True
+
+    def write(self, data: object) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+    def abort(self) -> None:
+        pass
+
+
+class AcceptedConnection(asyncio.BufferedProtocol):
+    """One accepted connection.
+
+    It supplies the buffer for reads.  Otherwise, each read with TLS would allocate 256 KiB, which fragments the heap (ADR 132).
+    """
 
     def __init__(
         self, host: ConnectionOwner, policy: ListenerPolicy, registry: AcceptedConnections, handshake: TlsHandshake | None = None
@@ -159,7 +182,7 @@ class AcceptedConnection(asyncio.Protocol):
         socket = self.transport.get_extra_info("socket")
         return -1 if socket is None else int(socket.fileno())
 
-    # --- asyncio.Protocol callbacks -----------------------------------------------------------------------------------------------
+    # --- asyncio.BufferedProtocol callbacks ---------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -174,10 +197,13 @@ class AcceptedConnection(asyncio.Protocol):
             self._handshake = None
         self._registry.open_handshakes.add(self, OPEN_HANDSHAKES_MAX, self._source)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._registry.read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
         if self._closed_by_us or self._is_refused:
             return
-        self._call_handling_errors(self._process_data, data)
+        self._call_handling_errors(self._process_data, bytes(self._registry.read_buffer[:nbytes]))
 
     def eof_received(self) -> bool | None:
         if not self.parser.at_boundary() and not self._closed_by_us:
@@ -201,6 +227,8 @@ class AcceptedConnection(asyncio.Protocol):
             self._call_handling_errors(self._handler.lost, not self._closed_by_us)
             # The handler refers to this connection, and a node does not collect long-lived objects in cycles (`gc_tuning`).
             self._handler = None
+        # With TLS, uvloop's transport is in such a cycle, too: it keeps `get_buffer` and `buffer_updated`.
+        self.transport = _ClosedTransport()
 
     # --- methods for the handlers -------------------------------------------------------------------------------------------------
 
