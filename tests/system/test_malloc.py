@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.more
+
 #: Prints by how many KiB the heap grows for a hundred blocks of 200 KiB, after a larger block was freed.
 GROWTH = """
 import ctypes
