@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import random
 import ssl
 import subprocess
 import sys
@@ -15,10 +16,12 @@ from typing import Any
 import pytest
 from cryptography import x509
 
+from coord_core import connect_async
 from coord_core.config import ServerConfig, TlsConfig, file_errors
 from coord_core.errors import InvalidConfig
 from coord_core.protocol.messages import MAGIC, PeerIdentity, Refused, Welcome
 from coord_core.server.monitoring import monitor
+from coord_core.server.net.connections import READ_BYTES_MAX
 from coord_core.server.server import Server
 from coord_core.wire import codec
 from coord_core.wire.frames import encode_frame
@@ -55,6 +58,23 @@ async def test_nodes_and_clients_work_over_tls(nodes: Nodes, authority: Authorit
     session = await client.open_session()
     await client.lock(session, 1, "/lock")
     await client.close()
+
+
+@pytest.mark.parametrize("has_tls", [True, False])
+async def test_connections_that_share_the_read_buffer_keep_their_own_data(nodes: Nodes, authority: Authority, has_tls) -> None:
+    """Each request is larger than the buffer, so the reads of several connections alternate."""
+    if has_tls:
+        url = f"coords://s3cret@{(await tls_node(nodes, authority)).client_address}?ca={authority.file}"
+    else:
+        url = f"coord://{(await nodes.cluster('n1'))[0].client_address}"
+
+    async def write_and_read(path: str) -> None:
+        data = random.Random(path).randbytes(READ_BYTES_MAX)
+        async with await connect_async(url) as client:
+            await client.value(path).set(data)
+            assert (await client.value(path).get()).value == data
+
+    await asyncio.gather(*(write_and_read(f"/value/{number}") for number in range(5)))
 
 
 async def test_monitoring_uses_tls_and_reports_the_certificate_expiry(nodes: Nodes, authority: Authority) -> None:
