@@ -487,6 +487,9 @@ class Route:
         self._failed_ms[address] = now_ms
         self._silent_since_ms[address] = now_ms - silent_ms
         self._is_url_next = silent_ms > 0 and address not in self._config.seeds
+        if self._is_url_next and address in self._silent:
+            # The search goes in circles, so the URL's silent addresses get another chance.
+            self._silent.difference_update(self._config.seeds)
         if silent_ms:
             self._silent.add(address)
         else:

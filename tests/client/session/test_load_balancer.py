@@ -126,6 +126,27 @@ def test_new_client_finds_the_leader_through_a_tunnel_to_each_node(size, leader,
     pytest.fail("the client has not tried the leader's tunnel")
 
 
+@given(
+    size=st.sampled_from([3, 5]), leader=st.integers(0, 2), slow=st.lists(st.integers(0, 2), max_size=3), seed=st.integers(0, 999)
+)
+def test_new_client_returns_to_tunnels_that_were_silent_before(size, leader, slow, seed):
+    """`slow` names a tunnel once for each attempt in which it is silent."""
+    members = cluster_of(size)
+    tunnels = tuple(f"tunnel:{7400 + number}" for number in range(size))
+    silences = [tunnels[number] for number in slow]
+    script = Script(seeds=tunnels, seed=seed)
+    script.session.open(script.now_ms)
+    for _ in range(3 * size * (len(slow) + 1)):
+        if next_attempt(script) in silences:
+            silences.remove(script.at)
+            stay_silent(script)
+        elif script.at not in tunnels:
+            stay_silent(script)
+        elif answer(script, members, node=tunnels.index(script.at), leader=leader):
+            return
+    pytest.fail("the client has not returned to the leader's tunnel")
+
+
 @given(size=st.integers(1, 7), seed=st.integers(0, 1_000))
 def test_round_ends_only_when_every_address_was_tried(size, seed):
     """At the end of a round, the client takes a refusal as final."""
