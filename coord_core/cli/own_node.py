@@ -42,30 +42,27 @@ class OwnHosts:
 
     def __init__(self, config: ServerConfig) -> None:
         self._config = config
-        self._host = _known_host(config)
+        self._advertised = config.advertise
 
     def get(self) -> tuple[str, ...]:
         return (*self._possible_hosts(), *self._config.tls.hosts)
 
     def _possible_hosts(self) -> list[str]:
         follows_route = self._config.has_engine and host_of(self._config.listen) in WILDCARDS
-        if follows_route and not self._host:
+        if follows_route and not self._advertised:
             # The node takes its address from the route to the database, so look again until there is one.
-            self._host = _known_host(own_config() or self._config)
-        if self._host:
-            return [self._host]
+            self._advertised = (own_config() or self._config).advertise
+        if self._advertised and (host := host_of(self._advertised)):
+            return [host]
         # The node is one of these.  To find out which one could take a name server's timeout.
-        return [entry_of(each).host for each in self._config.nodes]
+        return [*self._listening_hosts(), *(entry_of(each).host for each in self._config.nodes)]
 
-
-def _known_host(config: ServerConfig) -> str:
-    """Return the host at which other machines reach the node; empty if its settings do not say."""
-    if config.advertise:
-        return host_of(config.advertise) or ""
-    host = host_of(config.listen)
-    if host is None or host in WILDCARDS or is_loopback(host):
-        return ""
-    return host
+    def _listening_hosts(self) -> list[str]:
+        """Return the host in `listen`, if other machines can connect to it."""
+        host = host_of(self._config.listen)
+        if host is None or host in WILDCARDS or is_loopback(host):
+            return []
+        return [host]
 
 
 def own_config_file() -> Path | None:

@@ -103,6 +103,11 @@ def test_certificate_has_the_address_on_which_the_node_listens():
     assert OwnHosts(ServerConfig(listen="192.0.2.7:7400")).get() == ("192.0.2.7",)
 
 
+def test_certificate_has_the_names_in_nodes_beside_the_address_in_listen():
+    config = ServerConfig(listen="192.0.2.7:7400", nodes=("a.example.com", "b.example.com"))
+    assert OwnHosts(config).get() == ("192.0.2.7", "a.example.com", "b.example.com")
+
+
 @pytest.mark.parametrize("balancers", [(), ("192.0.2.99",)])
 def test_certificate_on_a_database_is_replaced_when_the_machine_gets_its_address(monkeypatch, balancers):
     for balancer in balancers:
