@@ -41,11 +41,11 @@ def leader(site):
 def test_lock_is_kept_through_a_rolling_restart_and_a_reboot_of_the_leader(site):
     site.set_up_three_machines()
     site.hold(["job"])
-    pids = {site.guests[name].unit("coord", "InvocationID") for name in NODES}
+    invocations = {site.guests[name].unit("coord", "InvocationID") for name in NODES}
 
     [loop] = manual.blocks("docs/maintenance.md: Restart the nodes one by one", "sh")[:1]
     site.guests["app"].run(loop)
-    assert pids.isdisjoint(site.guests[name].unit("coord", "InvocationID") for name in NODES)
+    assert invocations.isdisjoint(site.guests[name].unit("coord", "InvocationID") for name in NODES)
     site.guests[leader(site)].reboot()
 
     site.wait_until_healthy()

@@ -38,5 +38,5 @@ def test_large_blocks_do_not_extend_the_heap():
     ["import sys\nsys.modules['ctypes'] = None\n", "import ctypes\nctypes.CDLL = lambda _: object()\n"],
     ids=["ctypes", "mallopt"],
 )
-def test_process_goes_on_without(lack):
+def test_missing_ctypes_or_mallopt_is_ignored(lack):
     assert run(lack + CALL + "print('running')") == "running\n"

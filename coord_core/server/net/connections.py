@@ -227,7 +227,7 @@ class AcceptedConnection(asyncio.BufferedProtocol):
             self._call_handling_errors(self._handler.lost, not self._closed_by_us)
             # The handler refers to this connection, and a node does not collect long-lived objects in cycles (`gc_tuning`).
             self._handler = None
-        # With TLS, uvloop's transport is in such a cycle, too: it keeps `get_buffer` and `buffer_updated`.
+        # With TLS, the transport is in such a cycle, too: it keeps `get_buffer` and `buffer_updated`.
         self.transport = _ClosedTransport()
 
     # --- methods for the handlers -------------------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 from cryptography import x509
 
 from coord_core import connect_async
@@ -60,21 +61,29 @@ async def test_nodes_and_clients_work_over_tls(nodes: Nodes, authority: Authorit
     await client.close()
 
 
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("has_tls", [True, False])
-async def test_connections_that_share_the_read_buffer_keep_their_own_data(nodes: Nodes, authority: Authority, has_tls) -> None:
+def test_connections_that_share_the_read_buffer_keep_their_own_data(run, has_tls, tmp_path: Path, authority: Authority) -> None:
     """Each request is larger than the buffer, so the reads of several connections alternate."""
-    if has_tls:
-        url = f"coords://s3cret@{(await tls_node(nodes, authority)).client_address}?ca={authority.file}"
-    else:
-        url = f"coord://{(await nodes.cluster('n1'))[0].client_address}"
 
-    async def write_and_read(path: str) -> None:
+    async def write_and_read(url: str, path: str) -> None:
         data = random.Random(path).randbytes(READ_BYTES_MAX)
         async with await connect_async(url) as client:
             await client.value(path).set(data)
             assert (await client.value(path).get()).value == data
 
-    await asyncio.gather(*(write_and_read(f"/value/{number}") for number in range(5)))
+    async def use_node() -> None:
+        nodes = Nodes(tmp_path)
+        try:
+            if has_tls:
+                url = f"coords://s3cret@{(await tls_node(nodes, authority)).client_address}?ca={authority.file}"
+            else:
+                url = f"coord://{(await nodes.cluster('n1'))[0].client_address}"
+            await asyncio.gather(*(write_and_read(url, f"/value/{number}") for number in range(5)))
+        finally:
+            await nodes.stop("n1")
+
+    run(use_node())
 
 
 async def test_monitoring_uses_tls_and_reports_the_certificate_expiry(nodes: Nodes, authority: Authority) -> None:
