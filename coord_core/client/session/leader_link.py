@@ -553,8 +553,6 @@ class Route:
         return next(filter(self._is_worth_returning_to, self._url_addresses), "")
 
     def _is_worth_returning_to(self, address: str) -> bool:
-        if address in self.refusals:
-            return False
         if address not in self._silent:
             return True
         # It may be a node that hangs, or a load balancer whose leader has hung.  If most members are silent, only the second case

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from coord_core.client.session.leader_link import Route
 from coord_core.client.session.settings import SessionConfig
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import Reply, Welcome
+from coord_core.protocol.messages import Refused, Reply, Welcome
 from coord_core.types import NodeId
 from tests.client.script import OWNER, Script, seq_of, session_opened
 
@@ -142,6 +142,27 @@ def test_new_client_returns_to_tunnels_that_were_silent_before(size, leader, slo
             stay_silent(script)
         elif script.at not in tunnels:
             stay_silent(script)
+        elif answer(script, members, node=tunnels.index(script.at), leader=leader):
+            return
+    pytest.fail("the client has not returned to the leader's tunnel")
+
+
+@pytest.mark.parametrize("leader", range(3))
+@pytest.mark.parametrize("seed", range(5))
+def test_new_client_returns_to_the_leaders_tunnel_after_a_refusal(leader, seed):
+    """The leader gets a new access token later than its followers."""
+    members = cluster_of(3)
+    tunnels = tuple(f"tunnel:{7400 + number}" for number in range(3))
+    script = Script(seeds=tunnels, seed=seed)
+    script.session.open(script.now_ms)
+    has_refused = False
+    for _ in range(12):
+        if next_attempt(script) not in tunnels:
+            stay_silent(script)
+        elif script.at == tunnels[leader] and not has_refused:
+            has_refused = True
+            script.dial()
+            script.deliver(Refused("AuthenticationFailed", "wrong token"))
         elif answer(script, members, node=tunnels.index(script.at), leader=leader):
             return
     pytest.fail("the client has not returned to the leader's tunnel")
