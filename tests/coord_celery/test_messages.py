@@ -1,13 +1,18 @@
 """The headers of a message, and how complete messages are published."""
 
+import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from celery import Celery
 from coord_celery import messages
 from coord_celery.connections import producer_for
 from coord_celery.messages import Condition, ParkedHeader, Reservation, WindowHeader
+from coord_celery.project import Project
+from coord_celery.reservations import windows
+from coord_celery.reservations.reservation import QueuedTask
 from kombu import Queue
 
 
@@ -74,6 +79,19 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
 def test_values_of_headers_stay_as_released(name: str, value: Any, text: str) -> None:
     assert value.header() == text
     assert type(value).from_headers({name: text}) == value
+
+
+def test_stored_data_and_released_names_call_the_message_id_number() -> None:
+    assert ParkedHeader("n1", "/lock").number == "n1"
+
+    queued = QueuedTask("a", Project(), message_id="n1")
+    assert json.loads(queued.encode())["number"] == "n1"
+    assert QueuedTask.decode(queued.encode()).message_id == "n1"
+
+    stored = b'{"windows":[{"task_id":"a","since":1.0,"number":"n2"}],"started_number":"n1"}'
+    decoded = windows.decode(stored)
+    assert (decoded.windows[0].message_id, decoded.started_message_id) == ("n2", "n1")
+    assert msgspec.json.encode(decoded) == stored
 
 
 @pytest.mark.parametrize("number", ["", "x", "-1", "1.5", "²", "①"])

@@ -35,7 +35,7 @@ from coord_core.protocol.parking import MESSAGE_BYTES_MAX
 
 # Headers of every task that is published with the plugin.
 
-#: A random id of the message, which its copies share.  Stored and released fields call it `number`.
+#: A random id of the message, which its copies share.  Stored data and released names call it `number`.
 MESSAGE_ID_HEADER = "coord_number"
 
 #: The reservation of the task's key: "<version> <path>".
@@ -272,15 +272,20 @@ class ParkedHeader:
     """The header that marks a message that is or was parked."""
 
     #: The message's id (MESSAGE_ID_HEADER).  A message without one gets one when it first has to wait.
-    number: str
+    message_id: str
     #: The key of the queue in which the message waits in the cluster.
     key: str
     #: Whether the task has waited for `wait_timeout`, and so must not run.
     expired: bool = False
 
+    @property
+    def number(self) -> str:
+        """The released name of `message_id`."""
+        return self.message_id
+
     def header(self) -> str:
         status = "expired" if self.expired else "ok"
-        return f"{self.number} {status} {self.key}"
+        return f"{self.message_id} {status} {self.key}"
 
     @classmethod
     def from_headers(cls, headers: Any) -> "ParkedHeader | None":
@@ -385,7 +390,7 @@ def message_id_of(request: Any) -> str | None:
     headers = request.headers or {}
     parked_header = ParkedHeader.from_headers(headers)
     if parked_header is not None:
-        return parked_header.number
+        return parked_header.message_id
     message_id = headers.get(MESSAGE_ID_HEADER) or _delivery_tag(request)
     return message_id if isinstance(message_id, str) else None
 

@@ -19,7 +19,7 @@ from coord_core import Client, errors
 #: The stamp that names the workflow run of a task (`WorkflowRun.stamp`).  "": the task comes after a workflow, and belongs to none.
 RUN_STAMP = "coord_workflow"
 
-#: A number that the publisher adds to the message of each task in a workflow.  Copies of the message have the same number.
+#: The *step id*, which the publisher adds to the message of each task in a workflow.  Copies of the message have the same one.
 STEP_STAMP = "coord_step"
 
 #: The publisher's proof that the cluster has a record of the step (`workflows/pending.py`).  "" or missing: it may have none.

@@ -100,7 +100,7 @@ def test_second_message_of_a_parked_task_does_not_overwrite_the_result_of_the_fi
     task.coord_options = SingletonOptions(on_duplicate="replace")
 
     def run():
-        return Run(task, "old", ((), {}), reservation=Reservation(PATH, 1), number="7")
+        return Run(task, "old", ((), {}), reservation=Reservation(PATH, 1), id_of_copies="7")
 
     assert replacing.check(run()).action is Action.RETURN
     values.value(run_record_path(task, "7")).compare_and_set(0, b"", ttl=600)

@@ -393,3 +393,16 @@ def test_guard_of_a_run_is_an_alias_of_its_lock(app, runs):
     task.delay()
     run(task, take(task))
     assert runs == [(True, True)]
+
+
+def test_number_of_a_run_is_a_writable_alias_of_the_id_of_its_copies(app, runs):
+    @singleton_task(app, name="task", shared=False, bind=True)
+    def task(self):
+        own = self.own_run
+        runs.append((own.number, own.may_have_run_before))
+        own.number = "n1"
+        runs.append((own.number, own.id_of_copies, own.checked_number, own.may_have_run_before))
+
+    task.delay()
+    run(task, take(task))
+    assert runs == [(None, False), ("n1", "n1", "n1", True)]

@@ -150,8 +150,8 @@ class Purger:
             replies.forward(task, request.id, states.REVOKED, TaskRevokedError(REASON), request.reply_to)
 
     def _end_step(self, run: WorkflowRun, request: Context) -> None:
-        if number := stamp_in(vars(request), STEP_STAMP):
-            pending.remove(self._client, run, number)
+        if step_id := stamp_in(vars(request), STEP_STAMP):
+            pending.remove(self._client, run, step_id)
         if pending.release_if_ended(self._client, run):
             workflow_calls.end(self._app, run)
 

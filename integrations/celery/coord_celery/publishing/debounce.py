@@ -100,7 +100,7 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
             ignore_result=task.ignore_result,
         )
 
-        sent = replace(window, ticket=ticket, number=message_id, due=now + countdown)
+        sent = replace(window, ticket=ticket, message_id=message_id, due=now + countdown)
         try:
             if _confirm_sent(task, path, stored, sent):
                 return result
@@ -199,7 +199,7 @@ def _confirm_sent(task: Singleton, path: str, stored: Windows, sent: Window) -> 
         window = current.find(sent.task_id)
         if window is None or window.ticket >= sent.ticket:
             return current
-        window = replace(window, ticket=sent.ticket, number=sent.number, due=sent.due)
+        window = replace(window, ticket=sent.ticket, message_id=sent.message_id, due=sent.due)
         until = max(current.until, sent.due + task.singleton.queued_ttl)
         return replace(current.changed(window), until=until)
 
@@ -210,4 +210,4 @@ def _confirm_sent(task: Singleton, path: str, stored: Windows, sent: Window) -> 
     # The window has closed.  Its run serves the call only if this message, or a later one, has started it.
     if updated.started_id != sent.task_id:
         return False
-    return updated.started > sent.ticket or updated.started_number == sent.number
+    return updated.started > sent.ticket or updated.started_message_id == sent.message_id

@@ -185,7 +185,7 @@ def _cancel_reservations(unsent: list[PreparedCall], error: BaseException) -> No
         return
 
     task = calls[0].task
-    message_ids = {call.reservation_path: call.wanted.number for call in calls}
+    message_ids = {call.reservation_path: call.wanted.message_id for call in calls}
     for call in calls:
         call.report_unsent(error)
 
@@ -209,7 +209,7 @@ def _delete_reservations(link: AppLink, message_ids: dict[str, str]) -> None:
         if isinstance(response, BaseException):
             raise response
         queued = QueuedTask.decode(response.value)
-        if queued is not None and queued.number == message_id:
+        if queued is not None and queued.message_id == message_id:
             reservations.append((path, response.version, queued))
 
     def give_up_all(async_client: AsyncClient) -> list[Any]:

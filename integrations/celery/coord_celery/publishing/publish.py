@@ -296,7 +296,7 @@ def _queued_task(task: Singleton, project: Project, task_id: str, message_id: st
         since=now,
         due=due,
         until=until,
-        number=message_id,
+        message_id=message_id,
         is_replaceable=task.singleton._is_replaceable,
         is_retry=bool(options.get("retries")),
         expires=expiry,
@@ -478,7 +478,7 @@ def _is_own_reservation(task: Singleton, taken: KeyTaken) -> bool:
     if taken.queued is None:
         return False
     run = task._own_run
-    return run is not None and taken.queued.number == message_id_of(run.request)
+    return run is not None and taken.queued.message_id == message_id_of(run.request)
 
 
 def _will_not_serve(call: PreparedCall, taken: KeyTaken, reads: read_first.Reads) -> bool:

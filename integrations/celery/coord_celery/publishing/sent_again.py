@@ -143,9 +143,9 @@ def send_again(
     if not _is_overdue(queued) or cannot_send_again(taken, options):
         return
 
-    message_id = queued.number or headers[MESSAGE_ID_HEADER]
-    resent = replace(queued, due=now, number=resent_id(message_id))
-    is_first_resend = resent.number != message_id
+    message_id = queued.message_id or headers[MESSAGE_ID_HEADER]
+    resent = replace(queued, due=now, message_id=resent_id(message_id))
+    is_first_resend = resent.message_id != message_id
     try:
         client = task._coord_link.client()
         if is_first_resend:
@@ -160,7 +160,7 @@ def send_again(
     logger.info("%s[%s] is sent again: no worker has seen it for %d s", task.name, taken.task_id, now - queued.due)
     new_reservation = Reservation(reservation.path, version)
     try:
-        headers = headers | {MESSAGE_ID_HEADER: resent.number, RESERVATION_HEADER: new_reservation.header()}
+        headers = headers | {MESSAGE_ID_HEADER: resent.message_id, RESERVATION_HEADER: new_reservation.header()}
         if queued.stands_in_for is not None:
             headers.update(queued.stands_in_for.headers())
         overrides = _original_options(queued, options)

@@ -32,12 +32,12 @@ def is_unsent(task_id: str) -> bool:
 
 
 def is_unsent_call(queued: QueuedTask) -> bool:
-    return (queued.number, queued.since) in _unsent_calls
+    return (queued.message_id, queued.since) in _unsent_calls
 
 
 def remember_unsent_call(wanted: QueuedTask) -> None:
     """Record that a call with a task id of its caller was not sent."""
-    _unsent_calls.append((wanted.number, wanted.since))
+    _unsent_calls.append((wanted.message_id, wanted.since))
 
 
 def report_unsent(task: Any, task_id: str, error: BaseException) -> None:

@@ -56,7 +56,7 @@ class QueuedTask:
     #: The tasks that this one is replacing, until its message is sent.  They can still run, because this publish may fail.
     instead_of: tuple[str, ...] = ()
     #: The id of the task's message, which all copies of the message share (`copies.py`).
-    number: str = ""
+    message_id: str = ""
     #: Whether a newer call can replace the task.
     is_replaceable: bool = False
     #: Whether the task has run before.
@@ -96,7 +96,7 @@ class QueuedTask:
             "state": _QUEUED,
             "task_id": self.task_id,
             "project": self.project.text,
-            "number": self.number,
+            "number": self.message_id,
             "since": self.since,
             "due": self.due,
             "until": self.until,
@@ -126,7 +126,7 @@ class QueuedTask:
             return False
         if not self.is_replaceable:
             return True
-        return self.number in ("", message_id)
+        return self.message_id in ("", message_id)
 
     def has_ended(self) -> bool:
         """Return whether the reservation no longer blocks its key, although its value still exists."""
@@ -214,7 +214,7 @@ class QueuedTask:
                 due=float(fields.get("due", 0)),
                 until=float(fields.get("until", 0)),
                 instead_of=tuple(fields.get("instead_of", [])),
-                number=str(fields.get("number", "")),
+                message_id=str(fields.get("number", "")),
                 is_replaceable=bool(fields.get("replaceable")),
                 is_retry=is_retry,
                 expires=float(fields.get("expires", 0)),
@@ -322,7 +322,7 @@ def _read_lock(reads: Reads, lock: str | None, *, only_prefetched: bool = False)
 
 
 def _is_duplicate_of_queued(wanted: QueuedTask, queued: QueuedTask, lock: LockState | None, ignored_ids: Collection[str]) -> bool:
-    if queued.is_of(wanted.task_id, wanted.number) or queued.task_id in ignored_ids:
+    if queued.is_of(wanted.task_id, wanted.message_id) or queued.task_id in ignored_ids:
         return False
     if wanted.takes_place_of(queued):
         return False
@@ -341,7 +341,7 @@ def _is_duplicate_of_holder(wanted: QueuedTask, holder: Owner, ignored_ids: Coll
 
 def _replaced_task(wanted: QueuedTask, queued: QueuedTask, version: int) -> QueuedTask | None:
     """Return what to remember of a queued task whose reservation is overwritten; None if `wanted` does not replace that task."""
-    if queued.is_of(wanted.task_id, wanted.number):
+    if queued.is_of(wanted.task_id, wanted.message_id):
         return None
     if not (wanted.is_replaceable or wanted.takes_place_of(queued)):
         return None
@@ -379,7 +379,7 @@ def restore(link: AppLink, reserved: KeyReserved) -> None:
 
     # A restored reservation has a new version.  Only replaceable and resent tasks still recognize it as their own.  Any other task
     # would not delete the reservation, so let it expire at that task's ETA.
-    if replaced.is_replaceable or is_resent_id(replaced.number):
+    if replaced.is_replaceable or is_resent_id(replaced.message_id):
         ttl = replaced.ttl()
     else:
         ttl = replaced.due - time.time()
@@ -447,7 +447,7 @@ def abandon_reservation(client: Client, reservation: Reservation, message_id: st
         version, queued = _decode_reservation(value.get())
         if queued is None:
             return
-        is_own = version == reservation.version or queued.number == message_id
+        is_own = version == reservation.version or queued.message_id == message_id
         if not is_own:
             return
         if give_up(value, version, queued):
@@ -472,14 +472,14 @@ def withdraw_task(link: AppLink, path: str, wanted: QueuedTask) -> None:
     wait_for_writes(link.client(), path)
     for candidate in (path, project_path(path, link.settings.project.name)):
         version, queued = _decode_reservation(link.client().value(candidate).get())
-        if queued is None or not queued.is_of(wanted.task_id, wanted.number):
+        if queued is None or not queued.is_of(wanted.task_id, wanted.message_id):
             continue
 
         has_older_task = bool(queued.instead_of) and queued.instead_of[0] != ANY_TASK
         ttl = queued.ttl()
         value = link.client().value(candidate)
         if has_older_task and ttl > 0:
-            older = replace(queued, task_id=queued.instead_of[0], instead_of=queued.instead_of[1:], number="")
+            older = replace(queued, task_id=queued.instead_of[0], instead_of=queued.instead_of[1:], message_id="")
             value.compare_and_set(version, older.encode(), ttl=ttl)
         else:
             give_up(value, version, queued)
@@ -504,7 +504,7 @@ def _delete_reservation_of_message(link: AppLink, path: str, message_id: str) ->
     value = link.client().value(path)
     while True:
         version, queued = _decode_reservation(value.get())
-        if queued is None or queued.number != message_id:
+        if queued is None or queued.message_id != message_id:
             return
         if value.delete(expected=version):
             return

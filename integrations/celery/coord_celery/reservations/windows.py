@@ -36,7 +36,7 @@ class Window(msgspec.Struct, frozen=True, omit_defaults=True):
     #: The sequence number of the last call in this debounce window.  0: no message is known to be sent.
     ticket: int = 0
     #: The id of the last call's message.  It distinguishes concurrent calls, which can have the same sequence number (`ticket`).
-    number: str = ""
+    message_id: str = msgspec.field(default="", name="number")
     #: Whether a worker has closed this debounce window to new calls, because behind a backlog each message was replaced before it
     #: could run.
     is_sealed: bool = False
@@ -44,7 +44,7 @@ class Window(msgspec.Struct, frozen=True, omit_defaults=True):
     def replaces(self, ticket: int, message_id: str | None) -> bool:
         """Whether the last call of this window is a later one than that of a message."""
         if ticket == self.ticket:
-            return message_id != self.number
+            return message_id != self.message_id
         return ticket < self.ticket
 
 
@@ -58,7 +58,7 @@ class Windows(msgspec.Struct, frozen=True, omit_defaults=True):
     #: Sequence number, task id and message id of the call that started last.
     started: int = 0
     started_id: str = ""
-    started_number: str = ""
+    started_message_id: str = msgspec.field(default="", name="started_number")
     #: When the debounce windows that have not run expire, if no worker receives their messages.
     until: float = 0
 

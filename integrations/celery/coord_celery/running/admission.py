@@ -315,7 +315,7 @@ def _leave_spare(run: Run, blocker: Blocker | None, waiting_id: str) -> None:
 
 def _always_waits(run: Run, message: Message) -> bool:
     """Whether the message waits, whatever is in its way."""
-    if run.number or is_redelivered(run.request):  # a copy may be running
+    if run.id_of_copies or is_redelivered(run.request):  # a copy may be running
         return False
     if message.is_retry:
         return False
@@ -373,7 +373,7 @@ def _ask_and_sleep(run: Run, turn: str) -> Blocked | None:
 def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_ms_max: int = 0) -> Blocked | None:
     """Send `AcquireAll`, and return None if it is granted.  `to_park`: the id and the message to park otherwise."""
     needs_grant = bool(run.demand.needs or _message_lock(run))
-    if not needs_grant and run.reservation is None and run.checked_number is None:
+    if not needs_grant and run.reservation is None and run.id_to_check is None:
         return None
 
     job = _job_of(run, turn, to_park, sleep_ms_max)
@@ -388,7 +388,7 @@ def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_
         run.remove_fence()
         return answer
 
-    if not is_resent_id(run.number):  # a resent task's reservation may have been rewritten for another message
+    if not is_resent_id(run.id_of_copies):  # a resent task's reservation may have been rewritten for another message
         run.reservation = None
     if answer.delay_s:
         time.sleep(answer.delay_s)
@@ -403,7 +403,7 @@ def _job_of(run: Run, turn: str, to_park: tuple[str, Wait] | None, sleep_ms_max:
         piece_id, wait = to_park
 
     record_path = ""
-    message_id = run.checked_number
+    message_id = run.id_to_check
     is_spare_wait = wait is not None and wait.replace
     if message_id is not None and not is_spare_wait:
         record_path = run_record_path(run.task, message_id)
@@ -412,7 +412,7 @@ def _job_of(run: Run, turn: str, to_park: tuple[str, Wait] | None, sleep_ms_max:
     if run.reservation is not None:
         reservation = (run.reservation.path, run.reservation.version)
 
-    may_have_copies = run.number is not None or is_redelivered(run.request)
+    may_have_copies = run.may_have_run_before or is_redelivered(run.request)
     return AcquireAll(
         path=parking.parking_path(run.task.app),
         key=run.demand.key,
@@ -473,7 +473,7 @@ def _message_of(run: Run) -> Message:
         deadline = None
     joined_id = None if has_waited else run.headers.get(JOINED_HEADER)
 
-    is_resent = is_resent_id(run.number)
+    is_resent = is_resent_id(run.id_of_copies)
     is_repeated = is_redelivered(request) or is_resent
     inherits_id = bool(request.retries or request.replaced_task_nesting)
     return Message(
@@ -569,8 +569,8 @@ def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
 def _check_under_lock(run: Run) -> Outcome:
     if not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the lock was not granted in time")
-    if run.number is None and was_worker_cut_off(run.task):  # the worker went silent after this run had begun
-        run.number = message_id_of(run.request)
+    if not run.may_have_run_before and was_worker_cut_off(run.task):  # the worker went silent after this run had begun
+        run.id_of_copies = message_id_of(run.request)
         if (outcome := run.check_copies()) is not None:
             return outcome
     if (outcome := replacing.check_at_start(run)) is not None:

@@ -61,7 +61,7 @@ def check_at_start(run: Run) -> Outcome | None:
         if is_replaced or stored.started > header.ticket:
             return stored
         message_id = message_id_of(run.request) or ""
-        return replace(stored.without(run.task_id), started=header.ticket, started_id=run.task_id, started_number=message_id)
+        return replace(stored.without(run.task_id), started=header.ticket, started_id=run.task_id, started_message_id=message_id)
 
     stored = windows.update(run.task._coord_link, header.path, start)
     if is_replaced:
@@ -98,7 +98,7 @@ def _is_replaced(run: Run, header: WindowHeader, stored: Windows) -> bool:
     if run.request.retries:
         return False
     if has_started and header.ticket == stored.started:
-        return stored.started_number != message_id_of(run.request)
+        return stored.started_message_id != message_id_of(run.request)
     return _is_replaced_without_window(run, header, stored)
 
 

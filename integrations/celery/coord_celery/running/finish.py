@@ -243,8 +243,8 @@ def withdraw_reservation(run: Run) -> None:
         return
 
     link = run.task._coord_link
-    if run.number is not None and is_resent_id(run.number):
-        withdraw_for_message(link, reservation.path, run.number)
+    if run.id_of_copies is not None and is_resent_id(run.id_of_copies):
+        withdraw_for_message(link, reservation.path, run.id_of_copies)
     elif Condition.from_headers(run.headers) is not None:  # a replaceable task
         withdraw(link, reservation, message_id_of(run.request))
     else:
@@ -258,7 +258,7 @@ def abandon_reservation(run: Run) -> None:
     if window is not None:
         now_or_later(window.path, partial(windows.close, run.task._coord_link, window, run.task_id, message_id_of(run.request)))
     if reservation is not None:
-        abandon(run.task._coord_link, reservation, run.number or message_id_of(run.request))
+        abandon(run.task._coord_link, reservation, run.id_of_copies or message_id_of(run.request))
 
 
 def release_at_start(run: Run) -> None:
@@ -267,10 +267,10 @@ def release_at_start(run: Run) -> None:
         return
 
     # With `acks_late`, do not record the run yet: the message has to run again if this process dies.
-    message_id = None if run.task.acks_late else run.number
+    message_id = None if run.task.acks_late else run.id_of_copies
     release_locks(run, message_id, cooldown=run.options._cooldown_s, only_own=True)
     if message_id is not None:
-        run.number = None
+        run.id_of_copies = None
         run.parked_header = None
 
 
@@ -325,12 +325,12 @@ def _place_in_limits(run: Run, part: Part) -> int:
 def _message_id_to_record(run: Run) -> str | None:
     """Return the id of the message if copies of it may come later."""
     if not run.has_started:  # the message was skipped or replaced, or is a copy itself
-        if is_resent_id(run.number) or is_delivered_again(run.task) or may_have_lost_connection(run.task):
-            return run.number
+        if is_resent_id(run.id_of_copies) or is_delivered_again(run.task) or may_have_lost_connection(run.task):
+            return run.id_of_copies
         return None
 
-    if run.number:
-        return run.number
+    if run.id_of_copies:
+        return run.id_of_copies
     if was_worker_cut_off(run.task):  # a silent worker may not have sent even an early acknowledgement
         return message_id_of(run.request)
     if may_have_lost_connection(run.task):
@@ -364,7 +364,7 @@ def _prevent_copies(run: Run, message_id: str | None) -> None:
             keys = turn_keys(run.headers) if has_waited else _keys_of_copies(run)
             for key in keys:
                 parking.unpark(run.task, key)
-        if run.number == run.task_id:  # a second beat may have published a copy, and reserved the key again
+        if run.id_of_copies == run.task_id:  # a second beat may have published a copy, and reserved the key again
             withdraw_for_message(run.task._coord_link, reservation_path(run.task.name, run.key), run.task_id)
     except errors.CoordError as error:
         logger.warning("task %s[%s] may run twice: %s", run.task.name, run.task_id, error)
@@ -374,7 +374,7 @@ def _may_be_parked(run: Run) -> bool:
     """Whether the message still has a turn, or a copy of it may wait in the cluster without a record that would stop it."""
     if run.parked_header is not None:
         return not run.has_started  # a turn ends with the grant
-    return run.task.acks_late or run.number is not None
+    return run.task.acks_late or run.may_have_run_before
 
 
 def _keys_of_copies(run: Run) -> list[str]:

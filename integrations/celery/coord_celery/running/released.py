@@ -29,6 +29,7 @@ class RunState(Run):
     __slots__ = ()
 
     caller = property(lambda run: None)
+    checked_number = property(lambda run: run.id_to_check)
     cooldown_s = property(lambda run: run.options._cooldown_s)
     guard = property(lambda run: run.lock)
     is_ending = property(lambda run: run.phase is Phase.ENDING)
@@ -40,6 +41,14 @@ class RunState(Run):
     release_records_run = property(lambda run: run.lock is not None)
     shared = property(lambda run: {part.grant.path: part for part in run.held if part is not run.lock})
     waits_for = property(lambda run: run.outcome.path)
+
+    @property
+    def number(self) -> str | None:
+        return self.id_of_copies
+
+    @number.setter
+    def number(self, message_id: str | None) -> None:
+        self.id_of_copies = message_id
 
     @property
     def alternative(self) -> AlternativeResult | None:
@@ -81,7 +90,7 @@ class RunState(Run):
         finish.end(self, state="")
 
     def release_lock(self, done_for: float | None = None, *, wait: bool = True) -> None:
-        message_id = self.number if done_for else None
+        message_id = self.id_of_copies if done_for else None
         finish.release_locks(self, message_id, wait=wait)
 
     release_guard = release_lock

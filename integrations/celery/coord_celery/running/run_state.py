@@ -104,8 +104,9 @@ class Run:
     reservation: Reservation | None = None
     #: Set if the task has waited in the cluster.  Reset as soon as the message is sent again or no copy of it can run.
     parked_header: ParkedHeader | None = None
-    #: The id of the message, if a copy of the message may have run already.
-    number: str | None = None
+    #: The id that the message shares with its copies (`copies.py`).  Set only if a copy may have run already.  Reset if the
+    #: cluster has recorded the id before the end of this run.
+    id_of_copies: str | None = None
     #: Whether a newer call has the reservation, while this message may still run (`replacing.py`).
     is_replaced: bool = False
     #: The locks and permits that the run holds.
@@ -148,10 +149,11 @@ class Run:
         run.reservation = Reservation.from_headers(run.headers)
         run.parked_header = ParkedHeader.from_headers(run.headers)
         run.window = WindowHeader.from_headers(run.headers)
-        # A run with a number takes a lock.  That a connection may be lost is too common to give one to a task that has none.
+        # A message that may have run before always takes a lock.  A connection that may be lost is too common for that, so it
+        # counts only if the task takes a lock anyway.
         may_have_unnoticed_copy = run.takes_lock and may_have_lost_connection(task)
         if may_have_unnoticed_copy or can_have_copies(task):
-            run.number = message_id_of(run.request)
+            run.id_of_copies = message_id_of(run.request)
         return run
 
     def identify(self) -> None:
@@ -256,10 +258,15 @@ class Run:
         return [part.grant for part in (*self.held, *self.borrowed)]
 
     @property
-    def checked_number(self) -> str | None:
-        """The id of the message, if it must not run when there is a record with that id."""
-        if self.number:
-            return self.number
+    def may_have_run_before(self) -> bool:
+        """Whether a copy of the message may have run already."""
+        return self.id_of_copies is not None
+
+    @property
+    def id_to_check(self) -> str | None:
+        """The message must not run if the cluster has recorded a run with this id.  None: the message needs no check."""
+        if self.id_of_copies:
+            return self.id_of_copies
         if self.reservation is not None or may_have_lost_connection(self.task):
             return message_id_of(self.request)
         return None
@@ -267,7 +274,7 @@ class Run:
     @property
     def takes_lock(self) -> bool:
         """Whether this run takes a lock or a permit.  If its task has none, a lock of the message keeps copies apart."""
-        if self.options._locks or self.number is not None:
+        if self.options._locks or self.may_have_run_before:
             return True
         return bool(self.options.limits) and not self.is_call
 
@@ -277,7 +284,7 @@ class Run:
             return self.demand.needs[0].path
         if self.options._locks or not self.takes_lock:
             return self.options._gate_path(self.task.name, self.key)
-        message_id = self.number or message_id_of(self.request)
+        message_id = self.id_of_copies or message_id_of(self.request)
         if not message_id:
             message_id = parked_id(self.task_id, retries=0, replacements=0)
         return message_lock_path(self.task, message_id)
@@ -315,16 +322,16 @@ class Run:
 
     def check_copies(self) -> Outcome | None:
         """Return the outcome if a copy of the message has run.  If the task was sent again, go on with the resent id."""
-        checked_number = self.checked_number
-        if checked_number is None:
+        checked_id = self.id_to_check
+        if checked_id is None:
             return None
 
-        message_id = message_id_to_run(self.task, self.task._coord_link.client(), checked_number)
+        message_id = message_id_to_run(self.task, self.task._coord_link.client(), checked_id)
         if message_id is None:
-            self.number = None  # the copy that ran has already recorded the message as done
+            self.id_of_copies = None  # the copy that ran has already recorded the message as done
             return Outcome(Action.DROP, reason="a copy of its message has run")
-        if message_id != checked_number:
-            self.number = message_id
+        if message_id != checked_id:
+            self.id_of_copies = message_id
         return None
 
     def check(self) -> None:

@@ -39,7 +39,7 @@ def wait(holding: Holding, task: Task) -> NoReturn:
     try:
         # If the step's worker is dead, the step's lock is only free when that worker's session has expired.
         pending.keep_lock(link.client(), run, link.settings.cluster.ttl_ms / 1000)
-        outcome = Outcome(Action.WAIT_FOR_LOCK, path=pending.lock_path(run, holding.number), other=holding.task_id)
+        outcome = Outcome(Action.WAIT_FOR_LOCK, path=pending.lock_path(run, holding.step_id), other=holding.task_id)
     except errors.CoordError:
         outcome = requeue(task.coord_options, SingletonConflict(run.path, holding.task_id, "it is running"))
     logger.info("Task %s[%s] waits: the broker has delivered it twice, and the other delivery is running", task.name, request.id)

@@ -57,10 +57,18 @@ class Holding:
     """One step in this process, or the starter: call `enter`, run it, and call `leave` in any case."""
 
     def __init__(
-        self, link: AppLink, run: WorkflowRun, task_id: str, number: str | None, receipt: Any = None, task_name: str = WORKFLOW_TASK
+        self,
+        link: AppLink,
+        run: WorkflowRun,
+        task_id: str,
+        step_id: str | None,
+        receipt: Any = None,
+        task_name: str = WORKFLOW_TASK,
     ) -> None:
-        """`number`, `receipt`: the stamps of the step's message (`pending.py`), if it has them."""
-        self.run, self.task_id, self.number = run, task_id, number or _digest(task_id)
+        """`step_id`, `receipt`: the stamps of the step's message (`pending.py`), if it has them."""
+        self.run = run
+        self.task_id = task_id
+        self.step_id = step_id or _digest(task_id)
         self.task_name = task_name
         #: Whether the step's record existed when the step started.
         self.has_record = False
@@ -126,13 +134,13 @@ class Holding:
         except errors.CoordError:
             self.deferred.append(act)
 
-    def number_of_successor(self, name: str, task_id: Any) -> str:
-        """Return the number of the next step that this one publishes.
+    def id_of_successor(self, name: str, task_id: Any) -> str:
+        """Return the `step_id` of the next step that this one publishes.
 
-        If this step is killed and runs again, it gets the same numbers.  So the messages that it publishes twice are copies.
+        If this step is killed and runs again, it gets the same ids.  So the messages that it publishes twice are copies.
         """
         self._published += 1
-        return _digest(f"{self.number} {self._published} {name} {task_id}")
+        return _digest(f"{self.step_id} {self._published} {name} {task_id}")
 
     def _start_thread(self, enter: Callable[[], None]) -> None:
         # Use `threading`, so that the thread is a greenlet in a process that gevent or eventlet has patched.
@@ -162,7 +170,7 @@ class Holding:
         if not self._lock_step(wait_s):
             raise StepIsRunning
         client = self._link.client()
-        self.has_record = pending.has_record(client, self.run, self.number)
+        self.has_record = pending.has_record(client, self.run, self.step_id)
         if not pending.is_valid(client, self._receipt):
             self._lock_as_reader()
         elif not self.has_record:
@@ -204,14 +212,14 @@ class Holding:
     def _retry_release(self) -> None:
         self._record_end()
         self._end_lease()
-        if pending.release_after_step(self._link.client(), self.run, self.number):
+        if pending.release_after_step(self._link.client(), self.run, self.step_id):
             self.on_late_end()
 
     def _record_end(self) -> None:
         while self.deferred:
             self.deferred[0]()
             self.deferred.popleft()
-        pending.remove_ended(self._link.client(), self.run, self.number, self._receipt)
+        pending.remove_ended(self._link.client(), self.run, self.step_id, self._receipt)
 
     def _end_lease(self) -> None:
         if self.stop_at_ns:
@@ -221,7 +229,7 @@ class Holding:
         return self._own is not None and self._own.is_held_locally()
 
     def _lock_step(self, wait_s: float) -> bool:
-        lock = pending.step_lock(self._link.client(), self.run, self.number, self.task_id)
+        lock = pending.step_lock(self._link.client(), self.run, self.step_id, self.task_id)
         self._own = lock.acquire(wait_s)
         if self._own is not None:
             self._releases.callback(_release, lock)
@@ -253,7 +261,7 @@ class Holding:
             reason = f"its workflow has ended, no step has run for hold={run.hold_s:g} s, or an operator has taken it ({error})"
             raise LockLost(run.path, None, reason) from None
         except errors.RequestError as error:
-            run.check(self._link.client())  # in a cluster that was recreated, the number can be that of any other session
+            run.check(self._link.client())  # in a cluster that was recreated, the session's id can be that of any other session
             if isinstance(error, errors.UnsupportedVersion):
                 logger.error("the workflow %s waits, because it needs machine version 5: upgrade the nodes first", run.path)
                 raise errors.Unavailable(f"upgrade the nodes first: {error}") from error

@@ -1,8 +1,8 @@
 """Which steps of a run are queued or running.  The process that ends the last one releases the lock.
 
-    /celery/workflows/<run>/steps/<number>        the step's *record*: a DistributedValue, from its publish until it has ended
-    /celery/workflows/<run>/steps/<number>/lock   DistributedLock, held by the process that handles the step's message
-    /celery/workflows/<run>/ended/<number>        DistributedValue: a step that was sent without a receipt has ended
+    /celery/workflows/<run>/steps/<step id>       the step's *record*: a DistributedValue, from its publish until it has ended
+    /celery/workflows/<run>/steps/<step id>/lock  DistributedLock, held by the process that handles the step's message
+    /celery/workflows/<run>/ended/<step id>       DistributedValue: a step that was sent without a receipt has ended
     /celery/workflows/<run>/running               ReadWriteLock: the process that releases the lock writes
 
 Celery publishes the successors of a task before the task ends, so there is no moment without a record.  If one is left over, the
@@ -63,24 +63,24 @@ def in_background(name: str, act: Callable[[], object]) -> None:
     background.put(name, attempt)
 
 
-def add(client: Client, run: WorkflowRun, number: str, delay_s: float = 0) -> str:
+def add(client: Client, run: WorkflowRun, step_id: str, delay_s: float = 0) -> str:
     """Record a step that is about to be published.  Return the receipt, which says until when and where the record is kept."""
     ttl_s = delay_s + run.hold_s + QUEUED_S
     until = time.time() + ttl_s - _CLOCK_MARGIN_S
-    client.value(_steps_prefix(run) + number).set(b"", ttl=ttl_s)
+    client.value(_steps_prefix(run) + step_id).set(b"", ttl=ttl_s)
     return f"{until:.0f} {client.session.cluster_id}"
 
 
-def add_late(client: Client, run: WorkflowRun, number: str, delay_s: float) -> None:
+def add_late(client: Client, run: WorkflowRun, step_id: str, delay_s: float) -> None:
     """Record a step that was sent without a receipt, unless it has ended.
 
     Such a step marks its end before it removes its record.  So either it removes this record, or the second check finds the mark.
     """
-    mark = _end_mark(client, run, number)
+    mark = _end_mark(client, run, step_id)
     if mark.get() is None:
-        add(client, run, number, delay_s)
+        add(client, run, step_id, delay_s)
     if mark.get() is not None:
-        remove(client, run, number)
+        remove(client, run, step_id)
 
 
 def is_valid(client: Client, receipt: Any) -> bool:
@@ -89,28 +89,28 @@ def is_valid(client: Client, receipt: Any) -> bool:
     return until.isdecimal() and time.time() < float(until) and cluster_id == client.session.cluster_id
 
 
-def has_record(client: Client, run: WorkflowRun, number: str) -> bool:
-    return client.value(_steps_prefix(run) + number).get() is not None
+def has_record(client: Client, run: WorkflowRun, step_id: str) -> bool:
+    return client.value(_steps_prefix(run) + step_id).get() is not None
 
 
-def remove(client: Client, run: WorkflowRun, number: str) -> None:
-    client.value(_steps_prefix(run) + number).delete()
+def remove(client: Client, run: WorkflowRun, step_id: str) -> None:
+    client.value(_steps_prefix(run) + step_id).delete()
 
 
-def remove_ended(client: Client, run: WorkflowRun, number: str, receipt: Any) -> None:
+def remove_ended(client: Client, run: WorkflowRun, step_id: str, receipt: Any) -> None:
     """Remove the record of a step that has ended, and keep `add_late` from writing it."""
     if receipt == NO_RECEIPT:
         with contextlib.suppress(errors.LimitExceeded):  # a cluster that is full of values must still release the lock
-            _end_mark(client, run, number).set(b"", ttl=RETRY_S)
-    remove(client, run, number)
+            _end_mark(client, run, step_id).set(b"", ttl=RETRY_S)
+    remove(client, run, step_id)
 
 
-def lock_path(run: WorkflowRun, number: str) -> str:
-    return f"{_steps_prefix(run)}{number}/lock"
+def lock_path(run: WorkflowRun, step_id: str) -> str:
+    return f"{_steps_prefix(run)}{step_id}/lock"
 
 
-def step_lock(client: Client, run: WorkflowRun, number: str, label: str | None = None) -> DistributedLock:
-    return client.lock(lock_path(run, number), label=label)
+def step_lock(client: Client, run: WorkflowRun, step_id: str, label: str | None = None) -> DistributedLock:
+    return client.lock(lock_path(run, step_id), label=label)
 
 
 def running(client: Client, run: WorkflowRun, label: str | None = None) -> ReadWriteLock:
@@ -123,13 +123,13 @@ def keep_lock(client: Client, run: WorkflowRun, delay_s: float) -> None:
         client.detached_lease(run.path, run.token, run.session).extend(min(delay_s + run.hold_s, HOLD_MS_MAX / 1000), lease=0)
 
 
-def release_after_step(client: Client, run: WorkflowRun, number: str) -> bool:
+def release_after_step(client: Client, run: WorkflowRun, step_id: str) -> bool:
     """Like `release_if_ended`, but first wait until the locks of a step are free.
 
     Its process may still be exiting.  After an outage, the worker's former session can also have them for one more TTL.
     """
     ttl_s = client.session.ttl
-    lock = step_lock(client, run, number)
+    lock = step_lock(client, run, step_id)
     if lock.acquire(WAIT_S + ttl_s) is not None:
         lock.release()
     return release_if_ended(client, run, extra_wait_s=ttl_s)
@@ -159,8 +159,8 @@ def _has_steps(client: Client, run: WorkflowRun) -> bool:
     return bool(listing.rows) or listing.next is not None
 
 
-def _end_mark(client: Client, run: WorkflowRun, number: str) -> DistributedValue:
-    return client.value(f"{ROOT}/{run.id}/ended/{number}")
+def _end_mark(client: Client, run: WorkflowRun, step_id: str) -> DistributedValue:
+    return client.value(f"{ROOT}/{run.id}/ended/{step_id}")
 
 
 def _steps_prefix(run: WorkflowRun) -> str:

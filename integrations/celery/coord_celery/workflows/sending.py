@@ -30,24 +30,24 @@ def send_step(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /, *mo
     run = WorkflowRun.parse(stamp)
     parent = current.holding if current.holding is not None and current.holding.run == run else None
     if parent is not None:
-        number = parent.number_of_successor(name, options.get("task_id"))
+        step_id = parent.id_of_successor(name, options.get("task_id"))
     elif app.coord_link.has_pool_processes and options.get("retries") and STEP_STAMP in options:
-        number = options[STEP_STAMP]  # the retry of a killed step takes over its record
+        step_id = options[STEP_STAMP]  # the retry of a killed step takes over its record
     else:
-        number = random_id()
+        step_id = random_id()
     # `chord_unlock` does not renew the lock: it would poll a chord with a lost member for ever, and so keep the lock for ever.
-    receipt = _record_pending_step(app, run, number, _delay_s(app, options), parent, renews=name != CHORD_UNLOCK)
-    stamps = {RUN_STAMP: stamp, STEP_STAMP: number, RECEIPT_STAMP: receipt}
+    receipt = _record_pending_step(app, run, step_id, _delay_s(app, options), parent, renews=name != CHORD_UNLOCK)
+    stamps = {RUN_STAMP: stamp, STEP_STAMP: step_id, RECEIPT_STAMP: receipt}
     try:
         return send(name, args, kwargs, *more, **with_stamps(options, stamps))
     except Exception:
         if parent is not None:
-            parent.now_or_at_end(lambda: pending.remove(app.coord_link.client(), run, number))
+            parent.now_or_at_end(lambda: pending.remove(app.coord_link.client(), run, step_id))
         raise
 
 
 def _record_pending_step(
-    app: Celery, run: WorkflowRun, number: str, delay_s: float, parent: Holding | None, *, renews: bool
+    app: Celery, run: WorkflowRun, step_id: str, delay_s: float, parent: Holding | None, *, renews: bool
 ) -> str:
     """Return the step's receipt, or `NO_RECEIPT`."""
     link = app.coord_link
@@ -57,7 +57,7 @@ def _record_pending_step(
 
     def record_late() -> None:
         left_s = max(0.0, due_s - time.monotonic())
-        pending.add_late(link.client(), run, number, left_s)
+        pending.add_late(link.client(), run, step_id, left_s)
         if extends_lock:
             pending.keep_lock(link.client(), run, left_s)
 
@@ -69,7 +69,7 @@ def _record_pending_step(
         parent.deferred.append(record_late)
         return pending.NO_RECEIPT
     try:
-        receipt = pending.add(link.client(), run, number, delay_s)
+        receipt = pending.add(link.client(), run, step_id, delay_s)
         if extends_lock:
             pending.keep_lock(link.client(), run, delay_s)
     except errors.CoordError as error:

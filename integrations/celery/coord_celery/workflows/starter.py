@@ -221,7 +221,7 @@ def _enter_run(run: Run, path: str, on_conflict: str, hold_s: float, taken: list
         else:
             (holding,) = taken
             holding.enter()
-            pending.add(link.client(), holding.run, holding.number)
+            pending.add(link.client(), holding.run, holding.step_id)
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
         finish.pass_on(run, requeue(run.options, CoordUnavailable(path, None, errors.failure_reason(error))))
     except errors.CoordError:

@@ -77,8 +77,8 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
         return _trace_and_propagate_failure(
             task, _build_substitute_tracer(task, partial(_fail_step, error, request)), uuid, args, kwargs, request
         )
-    number, receipt = stamp_in(request, STEP_STAMP), stamp_in(request, RECEIPT_STAMP)
-    holding = Holding(task.app.coord_link, run, str(uuid), number, receipt, task.name)
+    step_id, receipt = stamp_in(request, STEP_STAMP), stamp_in(request, RECEIPT_STAMP)
+    holding = Holding(task.app.coord_link, run, str(uuid), step_id, receipt, task.name)
     holding.on_late_end = partial(calls.end, task.app, run)
     try:
         return _trace_and_propagate_failure(task, _admit_step(task, holding, request) or tracer, uuid, args, kwargs, request)
@@ -245,14 +245,14 @@ def on_discarded(app: Celery, message: Any, unknown_task: str | None) -> None:
 def _end_step(app: Celery, facts: dict[str, Any]) -> None:
     link = app.coord_link
     try:
-        run, number = WorkflowRun.parse(stamp_in(facts)), stamp_in(facts, STEP_STAMP)
+        run, step_id = WorkflowRun.parse(stamp_in(facts)), stamp_in(facts, STEP_STAMP)
     except ValueError:
         return
 
     def act() -> None:
-        if isinstance(number, str):
-            pending.remove_ended(link.client(), run, number, stamp_in(facts, RECEIPT_STAMP))
-            is_run_over = pending.release_after_step(link.client(), run, number)
+        if isinstance(step_id, str):
+            pending.remove_ended(link.client(), run, step_id, stamp_in(facts, RECEIPT_STAMP))
+            is_run_over = pending.release_after_step(link.client(), run, step_id)
         else:
             is_run_over = pending.release_if_ended(link.client(), run)
         if is_run_over:
