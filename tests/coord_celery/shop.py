@@ -17,7 +17,7 @@ from pathlib import Path
 from celery import Celery, Task, current_task, signals
 from celery.exceptions import Reject
 from coord_celery import init_app, limited_task, singleton_task
-from coord_celery.messages import ATTEMPT_HEADER, TaskMessage
+from coord_celery.messages import ATTEMPT_HEADER
 from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
@@ -92,6 +92,8 @@ def signal_during_request(task, args, **_):
 
 def log_request(task):
     """Log the task's request, and the message that a worker would send again (`test_resent_message.py`)."""
+    from coord_celery.task_message import TaskMessage  # workers of release 0.8 import this app, too, and lack that module
+
     request = task.request
     message = TaskMessage.of_run(request, {})
     headers = {name: value for name, value in message.headers.items() if not name.startswith("coord_") and name != "task"}

@@ -20,7 +20,7 @@ from coord_celery.definition.stacked import log_if_stacked
 from coord_celery.events.calls import calls
 from coord_celery.events.observer import Observer
 from coord_celery.events.recorder import Recording
-from coord_celery.messages import OBSERVED, PARKED_HEADER, forget_waiting, receive, turn_keys
+from coord_celery.messages import OBSERVED, PARKED_HEADER, forget_waiting, turn_keys
 from coord_celery.pool.arrival_order import give_ticket
 from coord_celery.publishing.monitored import is_in_beat
 from coord_celery.publishing.publish import send_call
@@ -28,6 +28,7 @@ from coord_celery.publishing.recorded import send_recorded
 from coord_celery.running import runner
 from coord_celery.running.unstarted import abandon, keeps_result
 from coord_celery.stamps import stamp_in
+from coord_celery.task_message import receive
 from coord_celery.tasks import hooks
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.worker.stopped_tasks import StoppedTasks

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 from celery.app.task import Context
-from coord_celery.messages import PARKED_HEADER, TaskMessage, message_id_of, receive
+from coord_celery.messages import PARKED_HEADER, message_id_of
+from coord_celery.task_message import TaskMessage, receive
 from coord_celery.waiting import lost_turns
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, parking_path

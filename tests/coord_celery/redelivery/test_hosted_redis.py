@@ -17,11 +17,11 @@ from coord_celery.adapter.redis_leases import LeaseStore
 from coord_celery.beat.broker import BrokerConnection, PublishOutcome
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.copies import FORMER_HEADER, HELD_PART, acknowledge_former
-from coord_celery.messages import publish_again
 from coord_celery.pool.shared_state import Renewals
 from coord_celery.redelivery import renewing
 from coord_celery.redis_restart import RedisRestartStep
 from coord_celery.reports.queues import QueueMeter
+from coord_celery.task_message import publish_again
 from kombu import Connection, Consumer, Producer, Queue
 from kombu.exceptions import OperationalError
 

@@ -13,8 +13,8 @@ import msgspec
 from coord_celery.beat.due_times import EntryProgress, Moment
 from coord_celery.beat.settings import BeatSettings, catch_up_error
 from coord_celery.beat.sharded_map import Row, to_json
-from coord_celery.messages import CeleryHeaders
 from coord_celery.signing import Keyring
+from coord_celery.task_message import CeleryHeaders
 
 logger = logging.getLogger("coord.celery")
 

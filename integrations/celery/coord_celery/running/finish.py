@@ -30,11 +30,9 @@ from coord_celery.messages import (
     ATTEMPT_HEADER,
     FUNCTION_ERRORS_HEADER,
     Condition,
-    TaskMessage,
     headers_of_copies,
     is_resent_id,
     message_id_of,
-    publish_again,
     turn_keys,
 )
 from coord_celery.paths import reservation_path
@@ -45,6 +43,7 @@ from coord_celery.reservations.reservation import abandon, now_or_later, withdra
 from coord_celery.running import interruptions, results
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
+from coord_celery.task_message import TaskMessage, publish_again
 from coord_celery.waiting import parking
 from coord_core import errors
 from coord_core.client.jobs import Jobs, Part

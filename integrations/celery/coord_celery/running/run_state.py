@@ -17,19 +17,12 @@ from coord_celery.definition.options import Call, GuardOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.link import AppLink, ProcessConnection
-from coord_celery.messages import (
-    ATTEMPT_HEADER,
-    FUNCTION_ERRORS_HEADER,
-    ParkedHeader,
-    Reservation,
-    WindowHeader,
-    message_id_of,
-    queue_of,
-)
+from coord_celery.messages import ATTEMPT_HEADER, FUNCTION_ERRORS_HEADER, ParkedHeader, Reservation, WindowHeader, message_id_of
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.pool.shared_state import LeaseFence, Slot
 from coord_celery.running.decide import RUN, Action, Outcome
 from coord_celery.stamps import WorkflowRun, stamp_in
+from coord_celery.task_message import queue_of
 from coord_core import Grant, errors
 from coord_core.client.jobs import Part
 from coord_core.protocol.jobs import RATE, Need

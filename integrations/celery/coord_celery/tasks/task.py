@@ -41,7 +41,7 @@ from coord_celery.definition.models import converter_of
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
 from coord_celery.link import AppLink
-from coord_celery.messages import MONITORED_HEADER, TENANT_HEADER, WINDOW_HEADER, queue_of
+from coord_celery.messages import MONITORED_HEADER, TENANT_HEADER, WINDOW_HEADER
 from coord_celery.publishing.many import publish_many
 from coord_celery.publishing.monitored import is_monitored
 from coord_celery.publishing.publish import RESERVES_OPTION, is_in_apply_async
@@ -49,6 +49,7 @@ from coord_celery.publishing.status import StatusQuery, TaskStatus
 from coord_celery.running import ending, runner
 from coord_celery.running.released import RunState
 from coord_celery.running.run_state import Guarded, Run
+from coord_celery.task_message import queue_of
 from coord_celery.tasks import hooks
 from coord_core.aliases import released_names
 from coord_core.protocol.locks import LockParty

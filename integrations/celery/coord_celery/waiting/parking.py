@@ -40,14 +40,11 @@ from coord_celery.messages import (
     GIVEN_ID_HEADER,
     JOINED_HEADER,
     LINE_HEADER,
-    LOCAL_OPTIONS,
     MESSAGE_ID_HEADER,
     PARKED_HEADER,
     PROJECT_HEADER,
     SPARE_HEADER,
-    CeleryHeaders,
     ParkedHeader,
-    TaskMessage,
     expiry_of,
     headers_of_copies,
     may_share_id,
@@ -57,6 +54,7 @@ from coord_celery.messages import (
 )
 from coord_celery.paths import lot_path, parked_id, spare_id
 from coord_celery.signing import Keyring
+from coord_celery.task_message import LOCAL_OPTIONS, CeleryHeaders, TaskMessage
 from coord_core import ParkingLot, errors
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.jobs import CLAIM_MS_DEFAULT, Wait

@@ -29,11 +29,12 @@ from coord_celery.adapter.broker_errors import is_denied, is_outage, is_permanen
 from coord_celery.adapter.rabbitmq_alarms import AlarmWait
 from coord_celery.adapter.redis_sentinel import MasterCheck
 from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
-from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, top_priority
+from coord_celery.messages import PROJECT_HEADER
 from coord_celery.paths import app_path
 from coord_celery.project import Project
 from coord_celery.reports.queues import QueueWatch
 from coord_celery.signing import Keyring, KeysUnusable
+from coord_celery.task_message import CONFIRM_S, TaskMessage, top_priority
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
