@@ -1,6 +1,8 @@
 """The examples of the README run, and its figures are those of the benchmarks."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +12,15 @@ from coord_celery.events import handlers
 from coord_celery.events.settings import EventsSettings
 
 import coord_core
+from tests.coord_celery.processes import with_our_path
+from tests.docs.pages import blocks_of
+from tests.support.databases.fencing_servers import redis_server
 from tests.support.dev_cluster import Dev
 
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
-BLOCKS = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+BLOCKS = [block.text for block in blocks_of(README) if block.language == "python"]
+FILES = {block.title: block.text for block in blocks_of(README) if block.title}
 URL = re.compile(r"coord://127\.0\.0\.1:7401,127\.0\.0\.1:7402,127\.0\.0\.1:7403")
 
 
@@ -33,6 +39,28 @@ def shop(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 def test_celery_example_declares_a_singleton_task_without_touching_the_network(shop):
     assert shop["rebuild"].singleton.unique_on == ("account",)
     assert shop["app"].conf.result_backend, "a duplicate call gets the first one's result from there"
+
+
+@pytest.mark.more
+def test_celery_example_prints_what_its_comments_say(cluster: Dev, tmp_path: Path):
+    """The worker starts after the calls.  So the first task is still queued at the second call, however slow the machine is."""
+    with redis_server() as socket:
+        for name, text in FILES.items():
+            text = URL.sub(f"{cluster.url}/readme?timeout=60s", text)
+            (tmp_path / name).write_text(text.replace("redis://localhost", f"redis+socket://{socket}"))
+        options = {"cwd": tmp_path, "env": with_our_path()}
+        processes = []
+        try:
+            calls = subprocess.Popen([sys.executable, "-u", "calls.py"], stdout=subprocess.PIPE, text=True, **options)
+            processes.append(calls)
+            printed = calls.stdout.readline()
+            processes.append(subprocess.Popen([sys.executable, "-m", "celery", "-A", "shop", "worker", "-c", "2"], **options))
+            printed += calls.stdout.read()
+        finally:
+            for process in processes:
+                process.terminate()
+                process.communicate(timeout=90)
+    assert printed.splitlines() == re.findall(r"# prints (.+)", FILES["calls.py"])
 
 
 def test_event_hook_example_turns_recording_on_and_registers_its_handler(shop):
