@@ -1,5 +1,6 @@
-"""What users install: one wheel that brings both import packages, the migrations and the types."""
+"""What users install: one wheel with all import packages, the migrations and the types, and the sdist that builds it."""
 
+import filecmp
 import itertools
 import re
 import subprocess
@@ -11,19 +12,64 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from scripts import blocking
 from scripts.upgrade import PINS
 from scripts.versions import has_provider, mwaa_pins
 
 ROOT = Path(__file__).resolve().parent.parent
 
 
+def build(target: str, source: Path, out: Path) -> Path:
+    command = [sys.executable, "-m", "hatchling", "build", "-t", target, "-d", str(out)]
+    run = subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
+    assert run.returncode == 0, run.stdout + run.stderr
+    [built] = out.iterdir()
+    return built
+
+
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    out = tmp_path_factory.mktemp("dist")
-    command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(out)]
-    run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert run.returncode == 0, run.stdout + run.stderr
-    return next(out.glob("*.whl"))
+    return build("wheel", ROOT, tmp_path_factory.mktemp("wheel"))
+
+
+@pytest.fixture(scope="module")
+def unpacked_sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    sdist = build("sdist", ROOT, tmp_path_factory.mktemp("sdist"))
+    out = tmp_path_factory.mktemp("unpacked")
+    subprocess.run(["tar", "--extract", "--file", sdist, "--directory", out, "--strip-components", "1"], check=True)
+    return out
+
+
+@pytest.mark.more
+def test_wheel_from_the_sdist_equals_the_wheel_from_the_checkout(wheel: Path, unpacked_sdist: Path, tmp_path: Path):
+    rebuilt = build("wheel", unpacked_sdist, tmp_path)
+    assert zipfile.ZipFile(rebuilt).namelist() == zipfile.ZipFile(wheel).namelist()
+    assert filecmp.cmp(rebuilt, wheel, shallow=False)
+
+
+@pytest.mark.more
+def test_sdist_has_only_what_a_build_needs(wheel: Path, unpacked_sdist: Path):
+    files = {str(path.relative_to(unpacked_sdist)) for path in unpacked_sdist.rglob("*") if path.is_file()}
+    installed = {re.sub(r"^integrations/\w+/", "", file) for file in files}
+    installed = {re.sub(r"^migrations/", "coord_core/storage/migrations/", file) for file in installed}
+    assert installed - set(zipfile.ZipFile(wheel).namelist()) == {
+        ".gitignore",
+        "LICENSE",
+        "PKG-INFO",
+        "README.md",
+        "pyproject.toml",
+    }
+
+
+def test_git_marks_exactly_the_generated_files_of_the_client():
+    marked = re.findall(r"^(\S+) linguist-generated$", (ROOT / ".gitattributes").read_text(), re.MULTILINE)
+    assert sorted(marked) == sorted(f"coord_core/client/blocking/{name}.py" for name in blocking.FILES)
+
+
+def test_each_release_in_the_changelog_has_its_date():
+    sections = re.findall(r"^## \d+\.\d+\.\d+\n\n(.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert sections
+    assert [line for line in sections if not re.match(r"Released on \d{4}-\d\d-\d\d", line)] == []
 
 
 @pytest.mark.more
