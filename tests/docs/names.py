@@ -35,6 +35,9 @@ ELSEWHERE = {
     "proxy_ssl_name",
     "proxy_ssl_trusted_certificate",
     "proxy_ssl_verify",
+    # an option of Docker, and a key of Kubernetes' secrets for TLS
+    "--env-file",
+    "tls.crt",
     # names of Docker Compose and New Relic
     "stop_grace_period",
     "error_collector",
