@@ -32,7 +32,7 @@ def rebuild_index():
 
 @singleton_task(app, key="warehouse-{warehouse}", scope="running")
 def restock(warehouse, amount):
-    """All calls run. Those for the same warehouse run one after the other, and don't occupy a worker while they wait."""
+    """All calls run. Those for one warehouse run one at a time, not always in order, and occupy no worker while they wait."""
     time.sleep(1)
 
 
