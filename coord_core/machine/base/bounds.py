@@ -98,27 +98,36 @@ KEYS_CALLED_MAX = 1_000
 #: Number of delivered messages per key whose queue position is remembered, so that they get it back if they are parked again.
 POSITIONS_MAX = 64
 
+# The limits of jobs.  `parking/__init__.py` defines the terms, and `parking/scheduler.py` has the rules.
+
 #: Maximum size of the needs of all parked jobs.  They are kept in memory.
 NEEDS_BYTES_MAX = 256 * 1024 * 1024
-#: Maximum number of keys that one `Recheck` handles, and of turns of jobs that one `CallNext` or `AcquireFor` ends, and of waits
-#: that one `Expire` ends.
+#: Maximum number of keys that one `Recheck` handles.
 KEYS_RECHECKED_MAX = 100
+#: Maximum number of turns that one `CallNext` or `AcquireFor` ends.  One `Expire` ends the wait of at most as many jobs.
 TURNS_ENDED_MAX = 100
 #: A job gets its turn this long before its rates allow its start, because the turn takes time to reach a worker.
 CALL_AHEAD_MS = 50
-#: A job that has moved between lines this often claims its needs one after the other, for a time within these bounds.
+#: A job whose needs are never free together moves from the line of one need to that of another.  After this many moves in a
+#: contest, the job *collects*: it claims its earlier needs while it waits for a later one.
 MOVES_MAX = 2
+#: A job collects for as long as it has already waited, but at least and at most for these times.
 COLLECT_MS_MIN, COLLECT_MS_MAX = 10_000, 3_600_000
-#: A job that has come back this often without finding room gets firm claims.
+#: A job *misses* if it comes back from its turn and finds no capacity.  After this many misses, its turns get firm claims, so
+#: that no other job can take its capacity.
 MISSES_MAX = 2
-#: In a lane for rates, it takes this many while another job has firm claims; or this many turns that were too early for a rate.
+#: A job in a lane for rates does not get firm claims at MISSES_MAX if another job has a firm claim on one of its needs.  After this
+#: many misses, it gets them anyway.  It also gets them if it has come back too early for a rate this many times.
 RATE_MISSES_MAX = 4
-#: In a lane for rates: for how long a turn can be delayed before it is late, and how many turns can be delayed at a time.
+#: In a lane for rates, a turn that does not come back in time can be *delayed*: it still claims its rates.  After this much more
+#: time, the turn is late, and claims nothing.
 DELAYED_MS_MAX = 15_000
+#: Maximum number of delayed turns in one lane.  Further turns that do not come back in time are late at once.
 DELAYED_TURNS_MAX = 48
-#: The search for an earlier job of the same lock ends after this much work: about 50 jobs with two needs.
+#: Before the scheduler gives a job its turn, it looks for an earlier job that needs the same lock.  It stops looking after this
+#: much work, in the units of ENTRY_WORK_MAX: about 50 jobs with two needs.
 LOCK_ORDER_WORK_MAX = 400
-#: The longest time for which a route gets no turns because its turns are late.
+#: A late turn pauses its route: the route gets no new turns.  Each further pause is twice as long, up to this time.
 ROUTE_PAUSE_MS_MAX = 30_000
 
 #: Maximum for timeouts and for TTLs of values, in cluster time: ten years.

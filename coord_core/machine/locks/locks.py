@@ -472,21 +472,33 @@ class Locks(Claims[Lock]):
     def _current_state(self, path: str, waiters_max: int = 0, last: LastHolder | None = None) -> LockState | Failed:
         lock = self._names.find(path, Lock)
         if lock is None:
-            return LockState(None, (), 0, None, last)
+            return LockState(holder=None, waiters=(), waiters_total=0, last=last)
         if type(lock) is Failed:
             return lock
         named = first(queue(lock), min(waiters_max, WAITERS_NAMED_MAX))
         waiters = tuple(self._describe_holder_or_waiter(claim, order_of(lock, claim)) for claim in named)
-        holder = None if lock.holder is None else self._describe_holder_or_waiter(lock.holder)
-        session = (False, False, 0) if lock.holder is None else self._describe_session(lock.holder)
-        return LockState(holder, waiters, len(queue(lock)), self._describe_closure(lock), last, lock.breaking, *session)
 
-    def _describe_session(self, holder: Claim) -> tuple[bool, bool, int]:
-        """Return the last fields of `LockState`."""
-        attachment = holder.attachment
-        is_handed_off = attachment.detached is not None and not attachment.detached.is_attended
-        promised_ms = attachment.promised_ms(holder.token, self._entry.time_ms)
-        return self._sessions.is_dismissed(attachment.session), is_handed_off, promised_ms
+        holder = None
+        is_dismissed = is_handed_off = False
+        promised_ms = 0
+        if lock.holder is not None:
+            holder = self._describe_holder_or_waiter(lock.holder)
+            attachment = lock.holder.attachment
+            is_dismissed = self._sessions.is_dismissed(attachment.session)
+            is_handed_off = attachment.detached is not None and not attachment.detached.is_attended
+            promised_ms = attachment.promised_ms(lock.holder.token, self._entry.time_ms)
+
+        return LockState(
+            holder=holder,
+            waiters=waiters,
+            waiters_total=len(queue(lock)),
+            closed=self._describe_closure(lock),
+            last=last,
+            breaking=lock.breaking,
+            dismissed=is_dismissed,
+            handed_off=is_handed_off,
+            promised_ms=promised_ms,
+        )
 
     def _describe_holder_or_waiter(self, claim: Claim, order: float | None = None) -> LockParty:
         since_ms = self._entry.time_ms - claim.since_ms
