@@ -15,6 +15,62 @@
     assert again.id == first.id
 
 `coord_celery.testing` is for the tests of your tasks.  The README beside this package describes all options, settings and limits.
+
+The rest of this text is for those who read the plugin's source.
+
+The way of one call of a `@singleton_task` with the default options, if no other task has its key:
+
+    caller        1. `GuardedTask.apply_async` (`tasks/task.py`) calls Celery, which calls `send_task` (`callbacks.py`)
+                  2. `send_call` and `prepare_or_send` (`publishing/publish.py`) calculate the key
+                  3. `reserve_and_send` has `reserve` (`reservations/reservation.py`) write the reservation to the cluster
+                  4. `_send_reserved` has Celery publish the message, with a header that names the reservation
+    main process  5. `CoordRequest` (`adapter/request.py`) keeps Celery from acknowledging the message yet
+                  6. `on_received` (`callbacks.py`) adds the fields that the pool process needs to the request
+    pool process  7. `trace` (`callbacks.py`, then `running/runner.py`) calls Celery's tracer, which drives the next steps
+                  8. `before_start` (`tasks/hooks.py`, then `running/runner.py`) creates the `Run`
+                  9. `admit` (`running/admission.py`) takes the lock and deletes the reservation, in one request (`_ask`)
+                 10. `carry_out` (`running/finish.py`) tells the main process to acknowledge the message
+                 11. `GuardedTask.__call__` calls the body through `call` (`running/runner.py`).  Celery stores the result
+                 12. at the signal `task_postrun`, `on_ended` (`callbacks.py`) calls `end` (`running/runner.py`)
+                 13. `end` and `release_locks` (`running/finish.py`) release the lock
+
+Each process gets its client from `link.py`.  The `__init__.py` of `publishing/` and of `running/` say what happens at a conflict.
+
+The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as job, need and route.
+
+    guarded task   A singleton or a limited task.  Any other task is *plain*.
+    call           One `delay()` or `apply_async()`.  But `Run.is_call` means a direct or an eager call, which has no message.
+    key            The text, made of a call's arguments, that names its lock.  But `Demand.key` and `ParkedHeader.key` name the
+                   queue in which a message waits in the cluster.
+    duplicate      A call whose key belongs to a queued or running task.  That task *serves* the call: it does the call's work.
+    reservation    A value in the cluster that marks a key as taken while its task is queued.  It only saves work: the lock keeps
+                   runs apart (`reservations/`).
+    stand-in       A call that is sent although a task holds its lock, because the cluster has no sign of life from that *silent*
+                   holder.  It runs if the holder loses the lock, and is a duplicate otherwise (`reservations/stand_in.py`).
+    window         The calls of a debounced task that share one run (`reservations/windows.py`).
+    message id     The id of one message.  A retry keeps its task id, but gets a new message id.  Stored data calls it `number`.
+    copy           The same message once more, for example because the broker has redelivered it.  Copies share their message id,
+                   and only one may run.  So the cluster *records* the id after a run that may have copies (`copies.py`).
+    run            A `Run`: one message in the process that handles it, whether or not its body is called.  In `workflows/`, a run
+                   is one call of a workflow, and its *steps* are its messages.
+    demand         The locks, permits and rates that a run needs, and the queue in which it waits for them (`definition/needs.py`).
+    admit          To decide the *outcome* of a message: it runs, waits, is requeued, is skipped, fails or is dropped.
+    park           To store a message in the cluster until it can have its needs, so that no worker waits (`waiting/parking.py`).
+    turn           The cluster hands out a parked message, which goes through the broker and is admitted again.  A turn grants
+                   nothing.  `QueuedTask.turn` is something else: it lets a replaced call run (`running/replacing.py`).
+    dispatcher     The thread of a worker that sends parked messages to the broker at their turn (`waiting/task_dispatcher.py`).
+    porter         The name of the dispatchers' lock, `/celery/apps/<app>/porter`.  One of them holds it, and the others wait.
+    spare          A call that was skipped because a task with its key already waits, and is parked behind that task.  It runs only
+                   if that task is revoked, expires or fails before its start (`waiting/parking.py`).
+    requeue        A worker sends a message *back* to the broker with a delay, for example in an outage.  That is no retry.
+    resend         A duplicate's publisher sends the queued task *again*, as its message may be lost (`publishing/sent_again.py`).
+    delivery       The name under which a pool process asks the main process to acknowledge a message (`pool/deferred_acks.py`).
+    ticket         The place of a message in its worker's order of arrival (`pool/arrival_order.py`), or of a debounced call among
+                   the calls of its key.
+    slot           The part of a worker's shared memory in which a pool process, or *child*, says what it may hold.
+    fence          A `LeaseFence`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.  A run sets it
+                   before it requests a lock (`pool/watchdog.py`).  It has nothing to do with the fencing token.
+    project        An app's name and broker.  Tasks of two projects can share a lock, but are never duplicates (`project.py`).
 """
 
 from coord_celery.app import init_app

@@ -7,7 +7,7 @@ P2. All of a run is under its lock: `before_start`, the body, `on_success`, `on_
     that waits, is skipped, or is dropped as a copy calls no hook, and stores no state over a real one.
 P3. Without a conflict, a task is a plain task: the same arguments work, and it gives the same states, hooks, signals and results.
 
-Celery calls `runner.py`, and each message takes the same steps:
+`coord_celery/__init__.py` defines the terms.  Celery calls `runner.py`, and each message takes the same steps:
 
     admit      `admission.py`: drop it if a later call has replaced it (`debouncing.py`, `replacing.py`) or it is a duplicate after
                all (`standing_in.py`).  Otherwise ask the cluster for all its needs at once.  If it gets them, the outcome is RUN
