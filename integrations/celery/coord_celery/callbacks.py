@@ -51,7 +51,10 @@ def on_beat() -> None:
 
 
 def _send_now(app: Celery, send: Send, /, *call: Any, **options: Any) -> Any:
-    return send_step(app, partial(send_recorded, app, send) if app.conf.get("coord_events_topic") else send, *call, **options)
+    """Publish a call that is no duplicate.  Record it first if it is a step of a workflow, or if the app records events."""
+    if app.conf.get("coord_events_topic"):
+        send = partial(send_recorded, app, send)
+    return send_step(app, send, *call, **options)
 
 
 # --- In the process that runs a task ----------------------------------------------------------------------------------------------
@@ -76,6 +79,7 @@ def trace(task: Task, tracer: Tracer, task_id: str, args: Any, kwargs: Any, requ
 
 
 def on_ended(task: Task, task_id: str, state: str | None, result: Any) -> None:
+    """End a message, at Celery's signal `task_postrun`.  For a guarded task, this releases the lock."""
     steps.on_ended(task, task_id, state, result)
     if isinstance(task, GuardedTask):
         runner.end(task, task_id, state, result)
@@ -94,12 +98,19 @@ def prepare(
     stopped_tasks: StoppedTasks | None = None,
 ) -> None:
     """Prepare a task at the start of a worker.  `records`: whether the worker records events."""
-    record, observe = Recording.of if records else None, None if observer is None else observer.observe
+    record = Recording.of if records else None
+    observe = None if observer is None else observer.observe
     wrap_tracer(task, trace)
     log_if_stacked(task)
     if isinstance(task, GuardedTask):
         hooks.install(type(task))  # the program may have replaced a hook of the class since Celery bound the task
-        duties = Duties(defers_ack, pool_processes if defers_ack else None, keeps_result, record, observe)
+        duties = Duties(
+            defers_ack=defers_ack,
+            pool_processes=pool_processes if defers_ack else None,
+            keeps_result=keeps_result,
+            record=record,
+            observe=observe,
+        )
     else:
         check_plain(task)
         duties = Duties(record=record, observe=observe)
@@ -108,6 +119,7 @@ def prepare(
 
 
 def on_received(request: Any) -> bool:
+    """Prepare a message that has just arrived for the pool.  Return whether it is that of a guarded task or of a step."""
     try:
         return _prepare_request(request)
     finally:
@@ -119,11 +131,14 @@ def on_received(request: Any) -> bool:
 def _prepare_request(request: Any) -> bool:
     """Return whether the request is that of a guarded task or of a step."""
     task = request.task
-    is_guarded, is_step = isinstance(task, GuardedTask), steps.is_step(task.app, request.request_dict)
-    if not is_guarded and PARKED_HEADER in request.request_dict and hasattr(task.app, "coord_link"):
+    is_guarded = isinstance(task, GuardedTask)
+    is_step = steps.is_step(task.app, request.request_dict)
+    is_plain_after_waiting = not is_guarded and PARKED_HEADER in request.request_dict
+    if is_plain_after_waiting and hasattr(task.app, "coord_link"):
         _end_waiting(request, is_step=is_step)
     if not (is_guarded or is_step):
         return False
+
     wrap_tracer(task, trace)  # the task may have been registered after the worker's start
     receive(request)
     if is_step:
@@ -138,15 +153,15 @@ def _prepare_request(request: Any) -> bool:
 
 def _end_waiting(request: Any, *, is_step: bool) -> None:
     """Give back the turn of a task that has waited, and is a plain task after a deploy."""
-    facts = request.request_dict
+    fields = request.request_dict
     # The copy of a plain step waits for the step's own lock, and may be about to wait for it again.
-    if any(key.startswith(f"{pending.ROOT}/") for key in turn_keys(facts)):
+    if any(key.startswith(f"{pending.ROOT}/") for key in turn_keys(fields)):
         return
     acknowledge_former(request.message)
-    abandon(request.task.app, facts)
+    abandon(request.task.app, fields)
     if not is_step:
         receive(request)
-        forget_waiting(facts)
+        forget_waiting(fields)
 
 
 def on_failed(request: Any, error: BaseException | None, *, comes_again: bool) -> None:
@@ -179,6 +194,13 @@ def on_discarded(app: Celery, message: Any, error: BaseException | None, *, unkn
         steps.on_discarded(app, message, unknown_task)
     if hasattr(app, "coord_link"):
         abandon(app, message.headers)
-    if (observer := getattr(app, "coord_observer", None)) is not None and (name := unknown_task or message.headers.get("task")):
-        error = NotRegistered(name) if unknown_task else error or InvalidTaskError(name)
-        observer.observe(name, message.headers).ended(error, None)
+
+    observer = getattr(app, "coord_observer", None)
+    name = unknown_task or message.headers.get("task")
+    if observer is None or not name:
+        return
+    if unknown_task:
+        error = NotRegistered(name)
+    elif not error:
+        error = InvalidTaskError(name)
+    observer.observe(name, message.headers).ended(error, None)

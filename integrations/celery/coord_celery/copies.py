@@ -120,7 +120,7 @@ def can_have_copies(task: Task) -> bool:
     return (
         was_sent_back
         or is_resent_id(message_id)
-        or message_id == request.id
+        or message_id == request.id  # a beat has published it
         or task.name == WORKFLOW_TASK
         or is_delivered_again(task)
     )
@@ -139,14 +139,17 @@ def remembered_s(task: Task, message_id: str | None) -> float:
     if is_resent_id(message_id):
         return SENT_AGAIN_S
     least_s: float = max(REMEMBERED_S, task.coord_options._cooldown_s)
-    return max(least_s, held_s(task) + 2 * _visibility_timeout_s(task)) if is_delivered_again(task) else least_s
+    if not is_delivered_again(task):
+        return least_s
+    return max(least_s, held_s(task) + 2 * _visibility_timeout_s(task))
 
 
 def held_s(task: Task) -> float:
     """Return for how many seconds workers have kept the running task's message, as far as this worker knows."""
     request = task.request
-    now, earlier = time.time(), (request.headers or {}).get(HELD_HEADER)
+    now = time.time()
     here_s = now - request.get(RECEIVED, now)
+    earlier = (request.headers or {}).get(HELD_HEADER)
     elsewhere_s = earlier if isinstance(earlier, int | float) else 0.0
     if is_redelivered(request) or was_worker_cut_off(task):
         elsewhere_s = max(elsewhere_s, _visibility_timeout_s(task))
@@ -178,7 +181,9 @@ def message_id_to_run(task: Task, client: Client, message_id: str) -> str | None
     record = client.value(run_record_path(task, message_id)).get()
     if record is None:
         return message_id
-    return message_id_to_run(task, client, resent_id(message_id)) if record.value == SENT_AGAIN else None
+    if record.value == SENT_AGAIN:
+        return message_id_to_run(task, client, resent_id(message_id))
+    return None
 
 
 def _visibility_timeout_s(task: Task) -> float:

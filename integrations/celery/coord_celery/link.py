@@ -94,9 +94,12 @@ class AppLink:
         self.has_solo_pool = False
         #: The thread that runs the event loop of that process.
         self._event_loop_thread: int | None = None
+        #: The connection of a worker's main process.  The worker opens and closes it.
         self._worker_session: ProcessConnection | None = None
         self._renewals = Renewals()
+        #: A thread holds this mutex while it replaces `_connection` or `_settings`.
         self._choosing = RLock()
+        #: The connection of a producer or of a pool process.  This object opens and closes it.
         self._connection: ProcessConnection | None = None
         self._settings: Settings | None = None
         # The URL that the program had set when the settings were read.
@@ -104,7 +107,9 @@ class AppLink:
 
     def become_main_process(self, shared_state: SharedState | None, *, has_solo_pool: bool = False) -> None:
         """The app's worker starts in this process.  `shared_state`: None if its pool has no processes."""
-        self.role, self._shared_state, self.has_pool_processes = Role.MAIN_PROCESS, shared_state, shared_state is not None
+        self.role = Role.MAIN_PROCESS
+        self._shared_state = shared_state
+        self.has_pool_processes = shared_state is not None
         self.has_solo_pool = has_solo_pool
 
     def use_session(self, session: ProcessConnection) -> None:
@@ -117,13 +122,17 @@ class AppLink:
 
     def become_producer(self) -> None:
         """The app's worker has stopped."""
-        self.role, self._worker_session, self._shared_state = Role.PRODUCER, None, None
-        self.has_pool_processes, self._event_loop_thread = False, None
+        self.role = Role.PRODUCER
+        self._worker_session = None
+        self._shared_state = None
+        self.has_pool_processes = False
+        self._event_loop_thread = None
         self.has_solo_pool = False
 
     def become_pool_process(self) -> None:
         """Celery has started this process for the app's worker.  Does nothing if that worker's pool has no processes."""
-        if self.role is Role.PRODUCER and (self._shared_state is not None or STATE_VARIABLE in os.environ):
+        is_child_of_prefork_worker = self._shared_state is not None or STATE_VARIABLE in os.environ
+        if self.role is Role.PRODUCER and is_child_of_prefork_worker:
             with self._choosing:
                 self.role = Role.POOL_PROCESS
                 self._close_in_background()  # the program's own signal handlers may have published a task
@@ -147,7 +156,8 @@ class AppLink:
                 # Check again: another thread may have read the settings meanwhile.  A second `Settings` object would open a new
                 # connection, and close the connection that the other thread uses.
                 if self._settings is None or url_set != self._url_set:
-                    self._settings, self._url_set = Settings.read(app), url_set
+                    self._settings = Settings.read(app)
+                    self._url_set = url_set
         return self._settings
 
     @property
@@ -157,6 +167,7 @@ class AppLink:
         return bool(app is not None and app.conf.get("coord_eager", False))
 
     def connection(self) -> ProcessConnection:
+        """Return the connection for the role of this process.  A new one contacts the cluster only when its client is used."""
         forks.generation()  # This call resets the object in a child process that was forked without running the at-fork hooks.
         if (session := self._worker_session) is not None:
             return session
@@ -164,10 +175,11 @@ class AppLink:
             settings = self.settings
             if self._connection is not None and settings is not self._connection.settings:
                 self._close_in_background()  # the former cluster may not answer
-            if self._connection is None and self.role is Role.POOL_PROCESS:
-                self._connection = PoolChildConnection(settings, self._open_shared_state())
-            elif self._connection is None:
-                self._connection = ProducerConnection(settings)
+            if self._connection is None:
+                if self.role is Role.POOL_PROCESS:
+                    self._connection = PoolChildConnection(settings, self._open_shared_state())
+                else:
+                    self._connection = ProducerConnection(settings)
             return self._connection
 
     def renewals(self) -> Renewals:
@@ -252,7 +264,9 @@ class PoolChildConnection:
         self._shared_state = shared_state
         self._slot: Slot | None = None
         self._client: Client | None = None
+        #: The id of the session to which `_client` is attached.
         self._session = 0
+        #: One for each run or step in this process that holds or requests a lock.  The slot has the strongest of them.
         self._fences: list[LeaseFence] = []
         self._opening = threading.Lock()
         self._claiming = threading.Lock()
@@ -276,13 +290,13 @@ class PoolChildConnection:
         if not fence:
             return None
         self._fences.append(fence)
-        self._write_on_lost_policy()
+        self._write_fence()
         return partial(self._stop_process, fence)
 
     def remove_fence(self, fence: LeaseFence) -> None:
         if fence:
             self._fences.remove(fence)
-            self._write_on_lost_policy()
+            self._write_fence()
 
     def set_deadline(self, deadline_ns: int) -> None:
         """Let the fence stop this process at this time (`boottime_ns`), even if the worker's session is still valid.  0: never."""
@@ -301,6 +315,7 @@ class PoolChildConnection:
         os.kill(os.getpid(), SIGNALS[fence])
 
     def _wait_for_session(self) -> int:
+        """Return the id of the worker's session, once its lease is valid.  Raises `Unavailable` after `SESSION_WAIT_S`."""
         deadline_ns = boottime_ns() + int(SESSION_WAIT_S * 1e9)
         while (now_ns := boottime_ns()) < deadline_ns:
             lease = self._shared_state.lease()
@@ -324,8 +339,9 @@ class PoolChildConnection:
         attachment = client.session.attachment_id
         assert attachment is not None
         self.slot().attach(session, attachment)
-        self._write_on_lost_policy()
-        self._client, self._session = client, session
+        self._write_fence()
+        self._client = client
+        self._session = session
 
     def _close_previous_attachment(self, successor: Client, session: int) -> None:
         """Close this child's previous attachment while the slot still names it.
@@ -343,6 +359,6 @@ class PoolChildConnection:
         lease = self._shared_state.lease()
         return lease.end_ns / 1e9 if lease.session == session else None
 
-    def _write_on_lost_policy(self) -> None:
+    def _write_fence(self) -> None:
         if self._slot is not None:
             self._slot.set_fence(max(self._fences, default=LeaseFence.NONE))

@@ -28,7 +28,11 @@ def real_name(conf: Any, name: str) -> str:
 
 def with_real_names(message: str, conf: Any = None) -> str:
     """Return a message with the real name of each setting in it.  `conf`: by default, that of the current app."""
-    return _SETTING.sub(lambda found: real_name(current_app.conf if conf is None else conf, found[0]), message)
+
+    def real_name_of(setting: re.Match[str]) -> str:
+        return real_name(current_app.conf if conf is None else conf, setting[0])
+
+    return _SETTING.sub(real_name_of, message)
 
 
 def misconfigured(message: str, conf: Any = None) -> Exception:

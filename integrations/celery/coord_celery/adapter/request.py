@@ -46,7 +46,7 @@ UNREPORTED_END = "coord_unreported_end"
 #: For how long the event loop may sleep while an acknowledgement waits, in seconds.
 _NEXT_ROUND_S = 0.002
 
-#: Celery reports these as it does its internal errors.
+#: Errors that end a task's body.  Celery reports them in the same way as its internal errors.
 _ENDS_OF_THE_BODY = (Reject, Terminated, TimeLimitExceeded, WorkerLostError, SystemExit, KeyboardInterrupt)
 
 #: The requests whose task has yet to start, by the name of their delivery.  An entry disappears with its request.
@@ -110,11 +110,11 @@ class Duties:
     defers_ack: bool = False
     #: Set in the prefork pool, if `defers_ack` is.
     pool_processes: PoolProcesses | None = None
-    #: Is called with the request, and returns whether to store no error for it.
+    #: Is called with the request.  Returns True if Celery must store no error for it, which would replace the task's result.
     keeps_result: Callable[[Any], bool] | None = None
-    #: Is called with the new request.
+    #: Is called with each new request.  Returns the event recorder's view of it; None if its events are not recorded.
     record: Callable[[Any], Recording | None] | None = None
-    #: Is called with the name of the task, and the fields of the new request.
+    #: Is called with the task's name and the fields of each new request.  Returns the observer's view of it.
     observe: Callable[[str, dict[str, Any]], Observation] | None = None
     #: Is called with the request if its pool process is lost after it has stored SUCCESS.  Celery 5.7 sends no signal then.  This
     #: alone is no reason to change the `Request` of a plain task.
@@ -171,17 +171,21 @@ class CoordRequest:
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        duties, fields = self.coord_duties, self.request_dict
+        duties = self.coord_duties
+        fields = self.request_dict
         if duties.defers_ack:
             self._is_deferred = not self.task.acks_late
             # With `acks_late` the name only tells whether a pool process that was stopped had started the task.
             if self._is_deferred or duties.pool_processes is not None:
-                name = fields[DELIVERY] = os.urandom(DELIVERY_CHARACTERS // 2).hex()
-                _unstarted[name] = self
+                delivery = os.urandom(DELIVERY_CHARACTERS // 2).hex()
+                fields[DELIVERY] = delivery
+                _unstarted[delivery] = self
             fields[UNREPORTED_END] = self._is_deferred and not _sends_task_events(self._eventer)
         if duties.observe is not None:
             self._observation = duties.observe(self.task.name, fields)
-        if duties.record is not None and (recording := duties.record(self)) is not None:
+
+        recording = None if duties.record is None else duties.record(self)
+        if recording is not None:
             self._recording = recording
             self._on_ack = partial(recording.acknowledge, self._on_ack)
             self.on_reject = partial(recording.acknowledge, self.on_reject)
@@ -189,6 +193,7 @@ class CoordRequest:
     # --- Celery's methods ---------------------------------------------------------------------------------------------------------
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
+        """The pool has taken the task.  Celery's method then calls `acknowledge`, unless the task has `acks_late`."""
         self._accepted_s = time_accepted
         self._is_too_early = self._is_deferred
         if self._observation is not None:
@@ -198,6 +203,7 @@ class CoordRequest:
             _accepted[self.request_dict[DELIVERY]] = self
 
     def acknowledge(self) -> None:
+        """Acknowledge the message.  If that is deferred, skip the one call that Celery makes from `on_accepted`."""
         if self._is_too_early:
             self._is_too_early = False
         else:
@@ -211,10 +217,13 @@ class CoordRequest:
             fields["runtime"] = float(fields["runtime"])
         elif type == "task-succeeded" and self.coord_duties.lost_after_success is not None:
             self.coord_duties.lost_after_success(self)  # only a lost process reports no runtime
-        if self._observation is not None and type == "task-revoked":
-            self._observation.revoked(expired=bool(fields.get("expired")))
-        elif self._observation is not None and type == "task-succeeded":
-            self._observation.ended(None, details)
+
+        if self._observation is not None:
+            if type == "task-revoked":
+                self._observation.revoked(expired=bool(fields.get("expired")))
+            elif type == "task-succeeded":
+                self._observation.ended(None, details)
+
         if self._recording is None:
             send(type, **fields)
         else:
@@ -249,15 +258,22 @@ class CoordRequest:
                 self.acknowledge()
             if self._recording is not None:
                 self._recording.failed(error, self._details)
-            if self._observation is not None and not (self._already_cancelled and isinstance(error, Terminated | SystemExit)):
+            if self._observation is not None and not self._is_caused_by_cancel(error):
                 # Without `return_ok`, the tracer has not returned: it has raised, or its process is gone.
-                is_internal = (exc_info.internal or not options.get("return_ok")) and not isinstance(error, _ENDS_OF_THE_BODY)
+                looks_internal = exc_info.internal or not options.get("return_ok")
+                is_internal = looks_internal and not isinstance(error, _ENDS_OF_THE_BODY)
                 self._observation.ended(error, self._details, is_internal=is_internal)
 
     @property
     def store_errors(self) -> bool:
+        if not super().store_errors:  # type: ignore[misc]
+            return False
         keeps_result = self.coord_duties.keeps_result
-        return bool(super().store_errors) and not (keeps_result is not None and keeps_result(self))  # type: ignore[misc]
+        return keeps_result is None or not keeps_result(self)
+
+    def _is_caused_by_cancel(self, error: BaseException) -> bool:
+        """Whether the task has ended with this error only because the worker has cancelled it, as in a cold shutdown."""
+        return self._already_cancelled and isinstance(error, Terminated | SystemExit)
 
     def _with_cause_of_loss(self, exc_info: Any) -> Any:
         """Return the failure, or another `WorkerLostError` in its place if coord has killed the task's process."""
@@ -327,11 +343,12 @@ class CoordRequest:
 
 def use_request(task: Task, duties: Duties) -> None:
     """Make the worker use `CoordRequest` for the task, if it has duties.  A second call replaces them, for the next worker."""
-    own = symbol_by_name(task.Request)
-    if issubclass(own, CoordRequest):
-        task.Request = own = own.coord_original
+    original = symbol_by_name(task.Request)
+    if issubclass(original, CoordRequest):  # undo an earlier call
+        original = original.coord_original
+        task.Request = original
     if duties != Duties():
-        task.Request = type("Request", (CoordRequest, own), {"coord_duties": duties, "coord_original": own})
+        task.Request = type("Request", (CoordRequest, original), {"coord_duties": duties, "coord_original": original})
 
 
 def start(name: str) -> None:
@@ -424,4 +441,6 @@ def _error_of(exc_info: Any) -> BaseException:
 def _sends_task_events(dispatcher: Any) -> bool:
     if dispatcher is None or not dispatcher.enabled:
         return False
-    return not dispatcher.groups or "task" in dispatcher.groups or getattr(dispatcher, "records_events", False)
+    if not dispatcher.groups or "task" in dispatcher.groups:  # a dispatcher without groups sends all events
+        return True
+    return getattr(dispatcher, "records_events", False)

@@ -13,11 +13,14 @@ Send = Callable[..., Any]
 
 class _SendTask:
     def __init__(self, app: Celery, send_task: Callable[..., Any]) -> None:
-        self._app, self._send_task = app, send_task
+        self._app = app
+        self._send_task = send_task
+        #: The function with which the program or another tool had replaced the app's method; usually None.
         self._patched = vars(app).get("send_task")
 
     def __call__(self, *call: Any, **options: Any) -> Any:
-        return self._send_task(self._app, self._patched or method_of_class(self._app, "send_task"), *call, **options)
+        send = self._patched or method_of_class(self._app, "send_task")
+        return self._send_task(self._app, send, *call, **options)
 
 
 def wrap_send_task(app: Celery, send_task: Callable[..., Any]) -> None:

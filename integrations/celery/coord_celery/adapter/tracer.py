@@ -67,7 +67,10 @@ def has_succeeded(outcome: Any) -> bool:
 
 def error_of(outcome: Any) -> BaseException | None:
     """Return the error with which the task has failed; None if it has another state."""
-    return outcome.info.retval if outcome.info is not None and outcome.info.state == states.FAILURE else None
+    if outcome.info is None or outcome.info.state != states.FAILURE:
+        return None
+    error: BaseException = outcome.info.retval
+    return error
 
 
 def drop_traceback_of_ignore(outcome: Any) -> None:

@@ -187,7 +187,10 @@ class BeatElection:
         if _is_first_release(leader.owner) and clock() >= self._next_takeover_s:
             with contextlib.suppress(errors.RequestError):  # the transfer fails if another beat already leads
                 self.client.election(self._path).transfer(self._candidacy.candidate, epoch=leader.epoch)
-        elif self._project.differs_from(other := Project.of_owner(leader.owner)) and leader.epoch != self._warned_epoch:
+            return
+
+        other = Project.of_owner(leader.owner)
+        if self._project.differs_from(other) and leader.epoch != self._warned_epoch:
             self._warned_epoch = leader.epoch
             logger.error(
                 "beat: this beat publishes nothing while a beat of the project %s leads (this one belongs to %s): set"

@@ -95,7 +95,15 @@ def describe(record: logging.LogRecord, *, is_in_task: bool) -> str:
     text = _first_line(record.msg) if isinstance(record.msg, str) else shown(record.msg)
     if record.args:
         arguments = iter(record.args if isinstance(record.args, tuple) else ())
-        text = _PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else shown(next(arguments, None)), text)
-    if record.exc_info and record.exc_info[1] is not None and (error := shown(record.exc_info[1])) not in text:
-        text = f"{text}: {error}"
+
+        def fill(placeholder: re.Match[str]) -> str:
+            if placeholder[0] == "%%":
+                return "%"
+            return shown(next(arguments, None))
+
+        text = _PLACEHOLDER.sub(fill, text)
+    if record.exc_info and record.exc_info[1] is not None:
+        error = shown(record.exc_info[1])
+        if error not in text:
+            text = f"{text}: {error}"
     return text_of(_CREDENTIALS.sub("…", text[: 10 * TEXT_MAX]))

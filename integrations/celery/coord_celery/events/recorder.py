@@ -249,6 +249,13 @@ def _details_at_arrival(request: Any) -> Details:
         sent = float(headers.get(SENT_HEADER) or 0)
     except (TypeError, ValueError, OverflowError):
         sent = 0
+
+    key = ""
+    if task.name == WORKFLOW_TASK:
+        key = _lock_of_workflow(kwargs)
+    elif resource is not None:
+        key = resource.key
+    workflow_call = call_in(headers)
     return Details(
         sent=sent if math.isfinite(sent) else 0,
         entry=str(headers.get(ENTRY_HEADER) or ""),
@@ -260,8 +267,8 @@ def _details_at_arrival(request: Any) -> Details:
         queue=str((request.delivery_info or {}).get("routing_key") or ""),
         size=len(request.body) if isinstance(request.body, str | bytes | memoryview) else 0,
         limits=() if options is None else _limits_of(options),
-        key=_lock_of_workflow(kwargs) if task.name == WORKFLOW_TASK else "" if resource is None else resource.key,
-        workflow=str(call["id"]) if (call := call_in(headers)) else "",
+        key=key,
+        workflow=str(workflow_call["id"]) if workflow_call else "",
     )
 
 

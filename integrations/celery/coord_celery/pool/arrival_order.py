@@ -64,7 +64,8 @@ class ArrivalOrder:
         self._write_ring_entry(ticket, own)
         for earlier in range(max(self._words[_FINISHED_UP_TO], ticket - _SIZE) + 1, ticket):
             while _may_conflict(own, found := self._read_ring_entry(earlier)):
-                if time.monotonic() > started_s + (ARRIVAL_S if found is None else RESPONSE_TIMEOUT_S):
+                timeout_s = ARRIVAL_S if found is None else RESPONSE_TIMEOUT_S
+                if time.monotonic() > started_s + timeout_s:
                     self.finish(earlier)
                     break
                 time.sleep(_POLL_S)
@@ -81,8 +82,12 @@ class ArrivalOrder:
 
     def _read_ring_entry(self, ticket: int) -> int | None:
         """Return the hash of a ticket's key, or `_FINISHED`; None if its task has not started."""
-        found, value = divmod(self._words[ticket % _SIZE], 2**_HASH_BITS)
-        return None if found < ticket else value if found == ticket else _FINISHED
+        found, value = divmod(self._words[ticket % _SIZE], 1 << _HASH_BITS)
+        if found < ticket:
+            return None
+        if found > ticket:  # a later ticket has reused the word
+            return _FINISHED
+        return value
 
     def _write_ring_entry(self, ticket: int, value: int) -> None:
         if self._words[ticket % _SIZE] >> _HASH_BITS <= ticket:
@@ -103,12 +108,14 @@ def _may_conflict(own: int, earlier: int | None) -> bool:
 
 def give_ticket(request: Any) -> None:
     """Main process: number a message that goes straight to the pool.  One that has waited has its place in the cluster."""
-    facts, task, order = request.request_dict, request.task, ArrivalOrder.of_worker
+    fields = request.request_dict
+    task = request.task
+    order = ArrivalOrder.of_worker
     shares_lock = any(limit.limit == 1 for limit in task.coord_options.limits)
     has_order = task.coord_options._keeps_order or shares_lock
     is_held_back = request.eta or task.rate_limit
-    is_in_order = has_order and not is_held_back and PARKED_HEADER not in facts
-    facts[TICKET] = order.new_ticket() if order is not None and is_in_order else None
+    is_in_order = has_order and not is_held_back and PARKED_HEADER not in fields
+    fields[TICKET] = order.new_ticket() if order is not None and is_in_order else None
 
 
 def wait_for_earlier(request: Any, locks: Sequence[str]) -> None:
@@ -126,6 +133,8 @@ def finish(request: Any) -> None:
 
 
 def _get_arrival_order() -> ArrivalOrder | None:
-    if ArrivalOrder.of_worker is None and (path := os.environ.get(STATE_VARIABLE)) and Path(path).exists():
-        ArrivalOrder.of_worker = ArrivalOrder(Path(path).parent)
+    if ArrivalOrder.of_worker is None:
+        path = os.environ.get(STATE_VARIABLE)
+        if path and Path(path).exists():
+            ArrivalOrder.of_worker = ArrivalOrder(Path(path).parent)
     return ArrivalOrder.of_worker

@@ -160,11 +160,12 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
     task = options.get("task_type")
     if not task and reserves is not None:
         task = app.tasks.get(name)
-    if task is None or not hasattr(task, "coord_options"):
+    if task is None or not hasattr(task, "coord_options"):  # a plain task
         return send(**options)
 
     warn_of_guessed_key(task, args, kwargs)
-    checks_duplicates = reserves is not False and hasattr(task, "singleton")
+    is_singleton = hasattr(task, "singleton")
+    checks_duplicates = is_singleton and reserves is not False
     if hides_key(task, options):
         warn_of_hidden_arguments(task)
         may_wait = checks_duplicates and should_reserve(task, task._coord_link, options)
@@ -371,7 +372,8 @@ def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> None:
     if may_be_reserved:
         withdraw_task_later(task._coord_link, call.reservation_path, call.wanted)
 
-    if task.singleton.on_unavailable[0] == "send" or call.wanted.is_retry:
+    at_publish = task.singleton.on_unavailable[0]
+    if at_publish == "send" or call.wanted.is_retry:
         return
 
     failure = not_sent(task.name, call.key, error)
@@ -386,7 +388,8 @@ def _apply_refusal(call: PreparedCall, error: errors.CoordError) -> None:
     if not call.wanted.is_retry:
         if not isinstance(error, errors.LimitExceeded):
             raise error
-        if task.singleton.on_unavailable[0] != "send":
+        at_publish = task.singleton.on_unavailable[0]
+        if at_publish != "send":
             raise no_room(task.name, error) from error
     _throttled_log.warning("%s is sent without a check for duplicates: %s", task.name, error)
 
@@ -413,14 +416,15 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
     """
     task = call.task
     wanted = call.wanted
-    lock, path = singleton_paths(task.name, call.key)
-    blocking_lock = None if task.singleton._is_free_while_running else lock
+    lock_path, path = singleton_paths(task.name, call.key)
+    # The call is a duplicate of the task that holds this lock.  None: a running task does not count.
+    blocking_lock = None if task.singleton._is_free_while_running else lock_path
     needs_reply = _needs_forwarded_result(call)
     deadline_s = time.monotonic() + RELEASE_S
 
     ignored_ids: set[str] = set()  # tasks that have the key, but will not serve this call
     run = task._own_run
-    if run is not None and run.has_returned and run.lock_path == lock:
+    if run is not None and run.has_returned and run.lock_path == lock_path:
         # This call comes from a hook, such as `on_success`, of a run that has the same lock.
         ending.mark(run)
         ignored_ids.add(run.task_id)
@@ -430,8 +434,8 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
         return call.batch_outcome
 
     pause_s = _PAUSE_S
-    ended_id = None
-    subscribed_id = None
+    ended_id = None  # the task that is known to have its result
+    subscribed_id = None  # the task to whose result this call has subscribed
     reads = read_first.reads_for(client, path, blocking_lock)
     while True:
         outcome = reserve(client, path, wanted, lock=blocking_lock, ignored_ids=ignored_ids, reads=reads)

@@ -261,7 +261,9 @@ def reserve(
     ignored_ids: Collection[str] = (),
     reads: Reads | None = None,
 ) -> KeyReserved | KeyTaken:
-    """Reserve the key for a task, unless another one has reserved it or runs under `lock`.
+    """Reserve the key for a task, unless another one has reserved it or holds the lock at the path `lock`.
+
+    `path`: that of the reservation.  `wanted`: what to store there.
 
     Takes one round trip if the key is free.  A task that starts takes the lock and deletes its reservation in one step
     (`running/admission.py`), so there is no moment at which the key looks free.
@@ -272,37 +274,38 @@ def reserve(
     If `reads` has prefetched the reservation, that is checked before anything is written.
     """
     reads = reads or Reads(client)
-    expected = 0
+    expected_version = 0  # there is no reservation
     replaced = None
     while True:
         is_prefetched = reads.has(path)
         if not is_prefetched:
-            version = write(client.value(path), expected, wanted.before_send(replaced), lock)
+            version = write(client.value(path), expected_version, wanted.before_send(replaced), lock)
             if version is not None:
-                return KeyReserved(Reservation(path, version), replaced, wanted.stands_in_for)
+                return KeyReserved(Reservation(path, version), replaced=replaced, stands_in_for=wanted.stands_in_for)
 
         # A queued task may have the key.
-        expected, queued = _decode_reservation(reads.value(path))
+        expected_version, queued = _decode_reservation(reads.value(path))
         replaced = None
-        state = None
+        lock_state = None
         if queued is not None:
             if wanted.project.is_other(queued.project):
                 path = project_path(path, wanted.project.name)
-                expected = 0
+                expected_version = 0
                 continue
             if queued.stands_in_for:
-                state = _read_lock(reads, lock)
-            if _is_duplicate_of_queued(wanted, queued, state, ignored_ids):
-                return KeyTaken(queued.task_id, Reservation(path, expected), queued)
-            replaced = _replaced_task(wanted, queued, expected)
+                lock_state = _read_lock(reads, lock)
+            if _is_duplicate_of_queued(wanted, queued, lock_state, ignored_ids):
+                return KeyTaken(queued.task_id, Reservation(path, expected_version), queued)
+            replaced = _replaced_task(wanted, queued, expected_version)
 
         # A running task may have it.  Before the first write, that is worth no round trip: the write fails if the lock is held.
-        if state is None:
-            state = _read_lock(reads, lock, only_prefetched=is_prefetched)
-        if state is None or state.holder is None:
+        if lock_state is None:
+            lock_state = _read_lock(reads, lock, only_prefetched=is_prefetched)
+        if lock_state is None or lock_state.holder is None:
             continue
-        if _is_duplicate_of_holder(wanted, state.holder.owner, ignored_ids):
-            return KeyTaken(state.holder.owner.label, silent=_silent_holder(state))
+        holder = lock_state.holder.owner
+        if _is_duplicate_of_holder(wanted, holder, ignored_ids):
+            return KeyTaken(holder.label, silent=_silent_holder(lock_state))
         lock = None  # ignore this holder from now on
 
 

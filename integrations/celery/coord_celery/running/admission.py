@@ -108,6 +108,7 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
 
 
 def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
+    """Like `admit`, but raises the cluster's errors.  Each check returns None if the message may go on."""
     if (outcome := _check_revoked(run)) is not None:
         return outcome
     if (outcome := debouncing.check(run)) is not None:
@@ -241,7 +242,7 @@ def _acquire(run: Run) -> Outcome:
     """
     message = _message_of(run)
     turn = _use_turn(run)
-    decision = _decide_from_backlog(run, message)
+    decision = _decide_from_backlog(run, message)  # None until the cluster has refused, unless the key has a backlog
     blocker = None
     idle = 0  # how many of the waiting tasks will not run
 
@@ -253,7 +254,7 @@ def _acquire(run: Run) -> Outcome:
         else:
             return decision
 
-        if answer is None:
+        if answer is None:  # the cluster has granted all needs
             return RUN
         if answer.reason == "done":  # a copy has run, or the task was sent again
             decision = run.check_copies()
@@ -388,7 +389,8 @@ def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_
         run.remove_fence()
         return answer
 
-    if not is_resent_id(run.id_of_copies):  # a resent task's reservation may have been rewritten for another message
+    # The cluster has deleted the reservation with the grant, unless a resend has rewritten it for another message.
+    if not is_resent_id(run.id_of_copies):
         run.reservation = None
     if answer.delay_s:
         time.sleep(answer.delay_s)
@@ -396,6 +398,7 @@ def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_
 
 
 def _job_of(run: Run, turn: str, to_park: tuple[str, Wait] | None, sleep_ms_max: int) -> AcquireAll:
+    """Return the one request that checks for a copy that has run, takes all needs, and deletes the reservation."""
     if to_park is None:
         piece_id = parking.piece_id(run.request)
         wait = None
@@ -466,6 +469,7 @@ def _count_waiting(run: Run) -> tuple[int, list[str]]:
 
 
 def _message_of(run: Run) -> Message:
+    """Return what `decide` needs to know of the run's message."""
     request = run.request
     has_waited = run.parked_header is not None
     deadline = run.headers.get(DEADLINE_HEADER)
@@ -567,6 +571,7 @@ def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
 
 
 def _check_under_lock(run: Run) -> Outcome:
+    """Return the outcome of a message that has all its needs.  Meanwhile a copy may have run, or a newer call may have come."""
     if not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the lock was not granted in time")
     if not run.may_have_run_before and was_worker_cut_off(run.task):  # the worker went silent after this run had begun

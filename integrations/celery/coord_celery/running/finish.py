@@ -79,6 +79,7 @@ def carry_out(run: Run, outcome: Outcome) -> None:
 
 
 def _start(run: Run) -> None:
+    """Do what precedes the body of a run that has all its needs."""
     interruptions.mark_programs(run)
     run.has_started = True
     withdraw_reservation(run)
@@ -164,7 +165,7 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
 def end(run: Run, state: str | None, result: Any = None) -> None:
     """Release everything.  The locks are released even if the rest is interrupted, for example by a soft time limit.
 
-    `state`: None for a direct call, and if the process is exiting.
+    `state`: Celery's state of the task.  None for a direct call, and if the process is exiting.
     """
     will_be_redelivered = _will_be_redelivered(run, state)
     is_finished = not (will_be_redelivered or run.outcome.comes_again)
@@ -174,7 +175,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     if is_finished and not _may_be_requeued(run, result):
         message_id = _message_id_to_record(run)
     id_in_release = None
-    if run.lock in run.held:  # its release records the id, which saves a request
+    if run.lock in run.held:  # the release of the lock can record the id, which saves a request
         id_in_release = message_id
         message_id = None
 
@@ -242,8 +243,9 @@ def withdraw_reservation(run: Run) -> None:
         return
 
     link = run.task._coord_link
-    if run.id_of_copies is not None and is_resent_id(run.id_of_copies):
-        withdraw_for_message(link, reservation.path, run.id_of_copies)
+    message_id = run.id_of_copies
+    if message_id is not None and is_resent_id(message_id):
+        withdraw_for_message(link, reservation.path, message_id)
     elif Condition.from_headers(run.headers) is not None:  # a replaceable task
         withdraw(link, reservation, message_id_of(run.request))
     else:
@@ -255,7 +257,8 @@ def abandon_reservation(run: Run) -> None:
     reservation, run.reservation = run.reservation, None
     window, run.window = run.window, None
     if window is not None:
-        now_or_later(window.path, partial(windows.close, run.task._coord_link, window, run.task_id, message_id_of(run.request)))
+        close_window = partial(windows.close, run.task._coord_link, window, run.task_id, message_id_of(run.request))
+        now_or_later(window.path, close_window)
     if reservation is not None:
         abandon(run.task._coord_link, reservation, run.id_of_copies or message_id_of(run.request))
 
@@ -278,7 +281,8 @@ def release_locks(
 ) -> None:
     """Release what the run holds.  With its own lock, record that the message with this id has run.
 
-    `wait`: until the cluster has confirmed the release.  Otherwise the client logs errors.
+    `cooldown`: for how many seconds its own lock stays closed.  `only_own`: keep the shared limits.
+    `wait`: return only when the cluster has confirmed the release.  Otherwise the client logs errors.
     """
     own = [part for part in run.held if part is run.lock]
     shared = [part for part in run.held if part not in own]

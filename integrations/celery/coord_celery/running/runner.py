@@ -110,7 +110,8 @@ def _may_be_helper_thread(task: Guarded) -> bool:
 
 def trace(tracer: Tracer, task_id: str, args: Any, kwargs: Any, request: Any) -> Any:
     """Call Celery's tracer, which handles one message in a worker, and then end the run if `end` has left that to this function."""
-    _runs.late_ends = late_ends = contextlib.ExitStack()
+    late_ends = contextlib.ExitStack()
+    _runs.late_ends = late_ends
     _runs.is_ignored = False
     try:
         with late_ends:
@@ -204,6 +205,7 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
 
 
 def _new_run(task: Guarded, task_id: str) -> Run:
+    """Create the run of the task's current request, and make it the innermost run of this thread."""
     run = RunState.of_request(task, task_id)
     if _runs.late_ends is not None and not _runs.stack:
         _runs.late_ends.callback(_release_if_interrupted, run)
@@ -251,6 +253,7 @@ def _holds_lock_of_call(task: Guarded, args: Any, kwargs: Any) -> bool:
 
 
 def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:
+    """Like `call`, once the run is known.  Usually `before_start` has started it, and this only calls `inner`."""
     is_last_attempt = True
     run.depth += 1
     try:
@@ -336,6 +339,7 @@ def _start_run_and_update_kwargs(run: Run, kwargs: dict[str, Any]) -> None:
 
 
 def _start_run(run: Run) -> None:
+    """Admit the message, and carry out its outcome.  Afterwards `run.outcome` says whether the body is called."""
     run.phase = Phase.DECIDED
     try:
         outcome = admission.admit(run, callers=_runs.stack)
@@ -345,7 +349,9 @@ def _start_run(run: Run) -> None:
             run.outcome = fail(error)
         else:
             finish.carry_out(run, fail(error))
-    _runs.is_ignored = run.outcome.action not in (Action.RUN, Action.RETURN) and run.outcome.error is None
+    # For an outcome that has neither a result nor an error, `Outcome.get` raises `Ignore`.
+    has_result = run.outcome.action in (Action.RUN, Action.RETURN)
+    _runs.is_ignored = not has_result and run.outcome.error is None
 
 
 def _end_run(run: Run, state: str | None, result: Any = None) -> None:
@@ -370,7 +376,7 @@ def _release_if_interrupted(run: Run) -> None:
 
 
 def _takes_lock(task: Guarded) -> bool:
-    """Whether the request of this thread is one that Celery has made, and that needs the lock."""
+    """Whether the task's current request is a message, or an eager call with `coord_eager`.  A direct call is neither."""
     request = task.request
     if request.called_directly:
         return False

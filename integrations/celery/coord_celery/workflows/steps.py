@@ -74,14 +74,16 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
         run = WorkflowRun.parse(stamp)
     except ValueError:
         error = LockLost(str(stamp), None, "the stamp of its workflow cannot be read")
-        return _trace_and_propagate_failure(
-            task, _build_substitute_tracer(task, partial(_fail_step, error, request)), uuid, args, kwargs, request
-        )
-    step_id, receipt = stamp_in(request, STEP_STAMP), stamp_in(request, RECEIPT_STAMP)
+        substitute = _build_substitute_tracer(task, partial(_fail_step, error, request))
+        return _trace_and_propagate_failure(task, substitute, uuid, args, kwargs, request)
+
+    step_id = stamp_in(request, STEP_STAMP)
+    receipt = stamp_in(request, RECEIPT_STAMP)
     holding = Holding(task.app.coord_link, run, str(uuid), step_id, receipt, task.name)
     holding.on_late_end = partial(calls.end, task.app, run)
     try:
-        return _trace_and_propagate_failure(task, _admit_step(task, holding, request) or tracer, uuid, args, kwargs, request)
+        substitute_if_refused = _admit_step(task, holding, request)
+        return _trace_and_propagate_failure(task, substitute_if_refused or tracer, uuid, args, kwargs, request)
     except Reject as error:
         holding.comes_again |= bool(error.requeue and task.acks_late)
         raise
@@ -153,9 +155,16 @@ def mark_replacements(task: Task) -> None:
 
 
 def _on_replace(task: Task, replace: Callable[[Any], Any], sig: Any) -> Any:
-    request, holding = task.request, current.holding
-    stamp = holding.run.stamp() if holding is not None and holding.task_id == str(request.id) else stamp_in(vars(request))
-    marked = mark(sig, stamp, stamp_in(vars(request), CALL_STAMP)) if stamp and not request.is_eager else []
+    request = task.request
+    holding = current.holding
+    if holding is not None and holding.task_id == str(request.id):
+        stamp = holding.run.stamp()
+    else:
+        stamp = stamp_in(vars(request))
+
+    marked = []
+    if stamp and not request.is_eager:
+        marked = mark(sig, stamp, stamp_in(vars(request), CALL_STAMP))
     try:
         return replace(sig)
     finally:
@@ -171,7 +180,14 @@ def _build_substitute_tracer(task: Task, body: Callable[[Task], NoReturn]) -> Tr
 
 def _with_details(tracer: Tracer, details: Details) -> Tracer:
     """Return a tracer that adds these details to the message's last event, unless the task fails."""
-    return lambda *call: outcome if error_of(outcome := tracer(*call)) is not None else attach(outcome, details)
+
+    def trace_with_details(*call: Any) -> Any:
+        outcome = tracer(*call)
+        if error_of(outcome) is not None:
+            return outcome
+        return attach(outcome, details)
+
+    return trace_with_details
 
 
 def _fail_step(error: Exception, facts: dict[str, Any], task: Task) -> NoReturn:
@@ -245,7 +261,8 @@ def on_discarded(app: Celery, message: Any, unknown_task: str | None) -> None:
 def _end_step(app: Celery, facts: dict[str, Any]) -> None:
     link = app.coord_link
     try:
-        run, step_id = WorkflowRun.parse(stamp_in(facts)), stamp_in(facts, STEP_STAMP)
+        run = WorkflowRun.parse(stamp_in(facts))
+        step_id = stamp_in(facts, STEP_STAMP)
     except ValueError:
         return
 
