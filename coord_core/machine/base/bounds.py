@@ -109,9 +109,9 @@ TURNS_ENDED_MAX = 100
 #: A job gets its turn this long before its rates allow its start, because the turn takes time to reach a worker.
 CALL_AHEAD_MS = 50
 #: A job whose needs are never free together moves from the line of one need to that of another.  After this many moves in a
-#: contest, the job *collects*: it claims its earlier needs while it waits for a later one.
+#: contest, the job *collects* if it is the first in its line: it claims its earlier needs while it waits for a later one.
 MOVES_MAX = 2
-#: A job collects for as long as it has already waited, but at least and at most for these times.
+#: A job collects for as long as it has already waited, within these bounds.
 COLLECT_MS_MIN, COLLECT_MS_MAX = 10_000, 3_600_000
 #: A job *misses* if it comes back from its turn and finds no capacity.  After this many misses, its turns get firm claims, so
 #: that no other job can take its capacity.

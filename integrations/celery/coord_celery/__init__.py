@@ -21,20 +21,21 @@ The rest of this text is for those who read the plugin's source.
 The way of one call of a `@singleton_task` with the default options, if no other task has its key:
 
     caller        1. `GuardedTask.apply_async` (`tasks/task.py`) calls Celery, which calls `send_task` (`callbacks.py`)
-                  2. `send_call` and `prepare_or_send` (`publishing/publish.py`) calculate the key
-                  3. `reserve_and_send` has `reserve` (`reservations/reservation.py`) write the reservation to the cluster
-                  4. `_send_reserved` has Celery publish the message, with a header that names the reservation
+                  2. `send_call` (`publishing/publish.py`) calls `prepare_or_send`, which calculates the key
+                  3. `reserve_and_send` writes the reservation to the cluster, with `reserve` (`reservations/reservation.py`)
+                  4. `_send_reserved` adds a header that names the reservation, and lets Celery publish the message
     main process  5. `CoordRequest` (`adapter/request.py`) keeps Celery from acknowledging the message yet
                   6. `on_received` (`callbacks.py`) adds the fields that the pool process needs to the request
-    pool process  7. `trace` (`callbacks.py`, then `running/runner.py`) calls Celery's tracer, which drives the next steps
-                  8. `before_start` (`tasks/hooks.py`, then `running/runner.py`) creates the `Run`
+    pool process  7. `trace` (`callbacks.py`, then `running/runner.py`) calls Celery's tracer, which calls 8, 11 and 12
+                  8. `before_start` (`tasks/hooks.py`, then `running/runner.py`) creates the `Run`.  `_start_run` does 9 and 10
                   9. `admit` (`running/admission.py`) takes the lock and deletes the reservation, in one request (`_ask`)
                  10. `carry_out` (`running/finish.py`) tells the main process to acknowledge the message
                  11. `GuardedTask.__call__` calls the body through `call` (`running/runner.py`).  Celery stores the result
                  12. at the signal `task_postrun`, `on_ended` (`callbacks.py`) calls `end` (`running/runner.py`)
-                 13. `end` and `release_locks` (`running/finish.py`) release the lock
+                 13. `end` and `release_locks` (`running/finish.py`) send the request that releases the lock
 
 Each process gets its client from `link.py`.  The `__init__.py` of `publishing/` and of `running/` say what happens at a conflict.
+`messages.py` has the plugin's headers, and `task_message.py` the whole message with its route.
 
 The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as job, need and route.
 
@@ -42,7 +43,8 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     call           One `delay()` or `apply_async()`.  But `Run.is_call` means a direct or an eager call, which has no message.
     key            The text, made of a call's arguments, that names its lock.  But `Demand.key` and `ParkedHeader.key` name the
                    queue in which a message waits in the cluster.
-    duplicate      A call whose key belongs to a queued or running task.  That task *serves* the call: it does the call's work.
+    duplicate      A call that is dropped because a task with its key is queued or running (the task's options say which count).
+                   That task *serves* the call: it does the call's work.
     reservation    A value in the cluster that marks a key as taken while its task is queued.  It only saves work: the lock keeps
                    runs apart (`reservations/`).
     stand-in       A call that is sent although a task holds its lock, because the cluster has no sign of life from that *silent*
@@ -50,12 +52,15 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     window         The calls of a debounced task that share one run (`reservations/windows.py`).
     message id     The id of one message.  A retry keeps its task id, but gets a new message id.  Stored data calls it `number`.
     copy           The same message once more, for example because the broker has redelivered it.  Copies share their message id,
-                   and only one may run.  So the cluster *records* the id after a run that may have copies (`copies.py`).
+                   and none may run after one of them has finished.  So the cluster *records* the id after a run that may have
+                   copies (`copies.py`).
     run            A `Run`: one message in the process that handles it, whether or not its body is called.  In `workflows/`, a run
                    is one call of a workflow, and its *steps* are its messages.
     demand         The locks, permits and rates that a run needs, and the queue in which it waits for them (`definition/needs.py`).
+    part           A lock, or permits of a limit, that a run holds (`Run.held`).
     admit          To decide the *outcome* of a message: it runs, waits, is requeued, is skipped, fails or is dropped.
     park           To store a message in the cluster until it can have its needs, so that no worker waits (`waiting/parking.py`).
+                   The cluster calls a parked message a *piece*.
     turn           The cluster hands out a parked message, which goes through the broker and is admitted again.  A turn grants
                    nothing.  `QueuedTask.turn` is something else: it lets a replaced call run (`running/replacing.py`).
     dispatcher     The thread of a worker that sends parked messages to the broker at their turn (`waiting/task_dispatcher.py`).
@@ -67,9 +72,10 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     delivery       The name under which a pool process asks the main process to acknowledge a message (`pool/deferred_acks.py`).
     ticket         The place of a message in its worker's order of arrival (`pool/arrival_order.py`), or of a debounced call among
                    the calls of its key.
-    slot           The part of a worker's shared memory in which a pool process, or *child*, says what it may hold.
-    fence          A `LeaseFence`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.  A run sets it
-                   before it requests a lock (`pool/watchdog.py`).  It has nothing to do with the fencing token.
+    slot           The part of a worker's shared memory in which one pool process, or *child*, records its session and its fence.
+    fence          A `LeaseFence`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.
+                   `Run.add_fence` sets it before the request for a lock, and `pool/watchdog.py` enforces it.  It has nothing to
+                   do with the fencing token.
     project        An app's name and broker.  Tasks of two projects can share a lock, but are never duplicates (`project.py`).
 """
 

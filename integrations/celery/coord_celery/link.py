@@ -266,7 +266,7 @@ class PoolChildConnection:
         self._client: Client | None = None
         #: The id of the session to which `_client` is attached.
         self._session = 0
-        #: One for each run or step in this process that holds or requests a lock.  The slot has the strongest of them.
+        #: One for each run or step in this process that must be stopped if its lock is lost.  The slot has the strongest of them.
         self._fences: list[LeaseFence] = []
         self._opening = threading.Lock()
         self._claiming = threading.Lock()

@@ -183,8 +183,8 @@ class Recording:
         self._is_done = False
         #: The acknowledgement or rejection, sent to the broker when this request is done.
         self._deferred_ack: Callable[[], object] | None = None
-        facts = request.request_dict
-        self._delivery = TaskDelivery(facts["id"], facts.get("retries") or 0, uuid4().hex, bool(self._task.acks_late))
+        fields = request.request_dict
+        self._delivery = TaskDelivery(fields["id"], fields.get("retries") or 0, uuid4().hex, bool(self._task.acks_late))
         #: The name in `task-received`: the call's `shadow`, if it has one.
         self._name = request.name
         details = _details_at_arrival(request)

@@ -416,7 +416,7 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
     """
     task = call.task
     wanted = call.wanted
-    lock_path, path = singleton_paths(task.name, call.key)
+    lock_path, value_path = singleton_paths(task.name, call.key)
     # The call is a duplicate of the task that holds this lock.  None: a running task does not count.
     blocking_lock = None if task.singleton._is_free_while_running else lock_path
     needs_reply = _needs_forwarded_result(call)
@@ -430,15 +430,15 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
         ignored_ids.add(run.task_id)
 
     if isinstance(call.batch_outcome, KeyReserved):
-        read_first.forget(path)
+        read_first.forget(value_path)
         return call.batch_outcome
 
     pause_s = _PAUSE_S
     ended_id = None  # the task that is known to have its result
     subscribed_id = None  # the task to whose result this call has subscribed
-    reads = read_first.reads_for(client, path, blocking_lock)
+    reads = read_first.reads_for(client, value_path, blocking_lock)
     while True:
-        outcome = reserve(client, path, wanted, lock=blocking_lock, ignored_ids=ignored_ids, reads=reads)
+        outcome = reserve(client, value_path, wanted, lock=blocking_lock, ignored_ids=ignored_ids, reads=reads)
         if not isinstance(outcome, KeyTaken):
             return outcome
 
@@ -464,7 +464,7 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
                 ignored_ids.add(other_id)
         else:
             # The call is a duplicate.
-            read_first.remember(path, other_id, is_queued=not is_running)
+            read_first.remember(value_path, other_id, is_queued=not is_running)
             return outcome
 
         reads = read_first.Reads(client)  # the next iteration needs fresh reads

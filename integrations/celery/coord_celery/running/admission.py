@@ -241,16 +241,16 @@ def _acquire(run: Run) -> Outcome:
     The first request only tries to take the needs.  Once the decision is to wait, each request also has the message to park.
     """
     message = _message_of(run)
-    turn = _use_turn(run)
+    turn_key = _use_turn(run)
     decision = _decide_from_backlog(run, message)  # None until the cluster has refused, unless the key has a backlog
     blocker = None
     idle = 0  # how many of the waiting tasks will not run
 
     for _ in range(_ATTEMPTS):
         if decision is None:
-            answer = _ask_and_sleep(run, turn)
+            answer = _ask_and_sleep(run, turn_key)
         elif decision.action is Action.WAIT:
-            answer = _ask(run, turn, to_park=_prepare_wait(run, decision, idle))
+            answer = _ask(run, turn_key, to_park=_prepare_wait(run, decision, idle))
         else:
             return decision
 
@@ -311,7 +311,7 @@ def _leave_spare(run: Run, blocker: Blocker | None, waiting_id: str) -> None:
     if blocker is None or blocker.is_foreign:
         return
     if run.options._merges_waiting:
-        _ask(run, turn="", to_park=parking.spare_wait(run.task, run.demand, waiting_id))
+        _ask(run, turn_key="", to_park=parking.spare_wait(run.task, run.demand, waiting_id))
 
 
 def _always_waits(run: Run, message: Message) -> bool:
@@ -346,38 +346,38 @@ def _use_turn(run: Run) -> str:
     if run.task.name == WORKFLOW_TASK and not header.key.startswith(run.lock_path):
         return ""  # the turn at a workflow's lock ends when the body takes that lock
 
-    turn = header.key
+    turn_key = header.key
     # A stand-in that has joined a holder has waited outside the queue of its key, so it goes after the tasks in that queue.
     is_joined_stand_in = STAND_IN_HEADER in run.headers and JOINED_HEADER in run.headers
     if header.expired or is_joined_stand_in:
-        turn = ""
-    for key in turn_keys(run.headers) - {turn}:
+        turn_key = ""
+    for key in turn_keys(run.headers) - {turn_key}:
         parking.unpark(run.task, key)
-    return turn
+    return turn_key
 
 
-def _ask_and_sleep(run: Run, turn: str) -> Blocked | None:
+def _ask_and_sleep(run: Run, turn_key: str) -> Blocked | None:
     """Ask without the message.  If the cluster says that the turn is a little early for a rate, sleep, and ask again."""
     left_ms = 0
-    if turn and run.demand.has_rate:
+    if turn_key and run.demand.has_rate:
         limit_s = time_limits.shortest_s(run.task, run.request)
         left_ms = round(1000 * min(_SLEEP_S_MAX, _SLEEP_SHARE_MAX * limit_s))
 
     while True:
-        answer = _ask(run, turn, sleep_ms_max=max(0, left_ms))
+        answer = _ask(run, turn_key, sleep_ms_max=max(0, left_ms))
         if answer is None or not answer.sleep_ms:
             return answer
         time.sleep(answer.sleep_ms / 1000)
         left_ms -= answer.sleep_ms
 
 
-def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_ms_max: int = 0) -> Blocked | None:
+def _ask(run: Run, turn_key: str, *, to_park: tuple[str, Wait] | None = None, sleep_ms_max: int = 0) -> Blocked | None:
     """Send `AcquireAll`, and return None if it is granted.  `to_park`: the id and the message to park otherwise."""
     needs_grant = bool(run.demand.needs or _message_lock(run))
     if not needs_grant and run.reservation is None and run.id_to_check is None:
         return None
 
-    job = _job_of(run, turn, to_park, sleep_ms_max)
+    job = _job_of(run, turn_key, to_park, sleep_ms_max)
     run.add_fence()
     try:
         answer = Jobs(run.task._coord_link.client()).acquire(job, run.task_id, run.held)
@@ -397,7 +397,7 @@ def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_
     return None
 
 
-def _job_of(run: Run, turn: str, to_park: tuple[str, Wait] | None, sleep_ms_max: int) -> AcquireAll:
+def _job_of(run: Run, turn_key: str, to_park: tuple[str, Wait] | None, sleep_ms_max: int) -> AcquireAll:
     """Return the one request that checks for a copy that has run, takes all needs, and deletes the reservation."""
     if to_park is None:
         piece_id = parking.piece_id(run.request)
@@ -422,12 +422,12 @@ def _job_of(run: Run, turn: str, to_park: tuple[str, Wait] | None, sleep_ms_max:
         id=piece_id,
         owner=NO_OWNER,
         needs=run.demand.needs,
-        turn=turn,
+        turn=turn_key,
         overtakes=_overtakes(run),
         ordered=run.demand.ordered,
         route=run.demand.route,
-        done=record_path,
-        queued=reservation,
+        done=record_path,  # refuse if a copy has run
+        queued=reservation,  # delete it with the grant
         own_lock=_message_lock(run),
         checks_label=run.options._locks and may_have_copies,
         wait=wait,

@@ -171,13 +171,13 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     is_finished = not (will_be_redelivered or run.outcome.comes_again)
     run.ended_with = run.token
 
-    message_id = None
+    id_to_record = None
     if is_finished and not _may_be_requeued(run, result):
-        message_id = _message_id_to_record(run)
+        id_to_record = _message_id_to_record(run)
     id_in_release = None
     if run.lock in run.held:  # the release of the lock can record the id, which saves a request
-        id_in_release = message_id
-        message_id = None
+        id_in_release = id_to_record
+        id_to_record = None
 
     cooldown = _cooldown_after(run, state)
     waits_for_release = _is_end_reported(run) or id_in_release is not None
@@ -185,7 +185,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
         interruptions.on_end(run, state, result)
         abandon_reservation(run)  # only a run that never started still has a reservation
         if is_finished:
-            _prevent_copies(run, message_id)
+            _prevent_copies(run, id_to_record)
     finally:
         release_locks(run, id_in_release, cooldown=cooldown, wait=waits_for_release)
         arrival_order.finish(run.request)
@@ -232,7 +232,8 @@ def _is_end_reported(run: Run) -> bool:
 
 def acknowledge(run: Run) -> None:
     """Acknowledge the task's message, if that was deferred until now."""
-    if delivery := run.request.__dict__.pop(DELIVERY, None):
+    delivery = vars(run.request).pop(DELIVERY, None)  # so that it is acknowledged only once
+    if delivery:
         run.task._coord_link.connection().acknowledge(delivery)
 
 

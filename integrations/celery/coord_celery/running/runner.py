@@ -134,7 +134,7 @@ def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object])
     """Call `hook` as soon as the message is admitted, and not at all otherwise."""
     _check_pool(task, task_id)
     request = task.request
-    if not _takes_lock(task) or _current_with_id(task, request.id) is not None:
+    if not _needs_admission(task) or _current_with_id(task, request.id) is not None:
         hook()
         return
 
@@ -160,7 +160,7 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
         raise _unsupported_worker(task, "its own Strategy calls it without Celery's tracer")
     if task.request.called_directly:
         return _call_directly(task, args, kwargs, inner, is_body=is_body)
-    if not _takes_lock(task):
+    if not _needs_admission(task):
         return inner(task)
 
     run = _current_with_id(task, task.request.id)
@@ -182,7 +182,7 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
     """End the message, whatever its outcome, even if it has never reached `before_start`."""
     run = _current_with_id(task, task_id)
     if run is None:
-        if not _takes_lock(task):
+        if not _needs_admission(task):
             return
         run = _new_run(task, task_id)
     if run.depth:
@@ -253,7 +253,7 @@ def _holds_lock_of_call(task: Guarded, args: Any, kwargs: Any) -> bool:
 
 
 def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:
-    """Like `call`, once the run is known.  Usually `before_start` has started it, and this only calls `inner`."""
+    """Like `call`, once the run is known.  Start the run first, unless `before_start` has done that."""
     is_last_attempt = True
     run.depth += 1
     try:
@@ -375,7 +375,7 @@ def _release_if_interrupted(run: Run) -> None:
     finish.release_locks(run, wait=False)
 
 
-def _takes_lock(task: Guarded) -> bool:
+def _needs_admission(task: Guarded) -> bool:
     """Whether the task's current request is a message, or an eager call with `coord_eager`.  A direct call is neither."""
     request = task.request
     if request.called_directly:

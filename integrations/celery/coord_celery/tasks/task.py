@@ -385,7 +385,7 @@ class GuardedTask(Task):  # type: ignore[misc]
         return super().signature_from_request(request, args, kwargs, queue, **options)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Take the lock or the permit and run the body.  If it is not available, apply the task's options."""
+        """Run the body under its lock or permits.  Usually `before_start` has taken them; otherwise this method does."""
         return runner.call(self, args, kwargs, lambda task: super().__call__(*args, **kwargs), is_body=False)
 
     def _call_body(self, args: Any, kwargs: Any, body: Callable[[Guarded], Any]) -> Any:

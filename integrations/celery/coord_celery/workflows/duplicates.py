@@ -46,8 +46,8 @@ def wait(holding: Holding, task: Task) -> NoReturn:
     finish.pass_on(Run(task, holding.task_id, ((), {})), outcome)
 
 
-def drop(facts: dict[str, Any], task: Task) -> NoReturn:
-    """Drop the copy of a step that has ended.  `facts`: the fields of its request."""
-    abandon(task.app, facts)
+def drop(fields: dict[str, Any], task: Task) -> NoReturn:
+    """Drop the copy of a step that has ended.  `fields`: those of its request."""
+    abandon(task.app, fields)
     logger.info("Task %s[%s] does not run: this step of the workflow has ended", task.name, task.request.id)
     raise Ignore(f"task {task.request.id} has ended, and this is a late copy of its message")

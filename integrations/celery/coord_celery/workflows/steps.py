@@ -41,9 +41,9 @@ logger = logging.getLogger("coord.celery")
 TOKEN = "coord_token"
 
 
-def is_step(app: Celery | None, facts: Any) -> bool:
+def is_step(app: Celery | None, fields: Any) -> bool:
     """Return whether these headers, or these fields of a request, are those of a step."""
-    return hasattr(app, "coord_link") and isinstance(facts, dict) and bool(stamp_in(facts))
+    return hasattr(app, "coord_link") and isinstance(fields, dict) and bool(stamp_in(fields))
 
 
 # --- In the process that runs the task --------------------------------------------------------------------------------------------
@@ -190,10 +190,10 @@ def _with_details(tracer: Tracer, details: Details) -> Tracer:
     return trace_with_details
 
 
-def _fail_step(error: Exception, facts: dict[str, Any], task: Task) -> NoReturn:
+def _fail_step(error: Exception, fields: dict[str, Any], task: Task) -> NoReturn:
     if stored_state(task, task.request.id) in states.READY_STATES:
-        duplicates.drop(facts, task)
-    abandon(task.app, facts, states.FAILURE, error)
+        duplicates.drop(fields, task)
+    abandon(task.app, fields, states.FAILURE, error)
     try:
         raise error
     finally:
@@ -258,17 +258,17 @@ def on_discarded(app: Celery, message: Any, unknown_task: str | None) -> None:
     _end_step(app, message.headers)
 
 
-def _end_step(app: Celery, facts: dict[str, Any]) -> None:
+def _end_step(app: Celery, fields: dict[str, Any]) -> None:
     link = app.coord_link
     try:
-        run = WorkflowRun.parse(stamp_in(facts))
-        step_id = stamp_in(facts, STEP_STAMP)
+        run = WorkflowRun.parse(stamp_in(fields))
+        step_id = stamp_in(fields, STEP_STAMP)
     except ValueError:
         return
 
     def act() -> None:
         if isinstance(step_id, str):
-            pending.remove_ended(link.client(), run, step_id, stamp_in(facts, RECEIPT_STAMP))
+            pending.remove_ended(link.client(), run, step_id, stamp_in(fields, RECEIPT_STAMP))
             is_run_over = pending.release_after_step(link.client(), run, step_id)
         else:
             is_run_over = pending.release_if_ended(link.client(), run)
