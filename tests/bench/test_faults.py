@@ -24,6 +24,8 @@ from tests.coord_celery.manual import PAGES, production_settings
 CALLS = {call.name: call for call in plan.calls()}
 KINDS = {call.name: call.kind for call in plan.calls(fills_workers=True)}
 RABBITMQ_PROGRAMS = os.environ.get(rabbitmq.VARIABLE)
+#: After a restart, RabbitMQ can keep a delayed message that is due for this long: brokers.md, "Quorum queues".
+DEAD_LETTER_RETRY_S = 180
 
 # The reasons for a second run, in the words of brokers.md.
 LOST_ACKNOWLEDGEMENT = "its acknowledgement is lost"
@@ -88,10 +90,10 @@ def reason_for_copy(name, journal, logs_by_worker):
     return None
 
 
-def check_production_cell(broker, folder):
+def check_production_cell(broker, folder, *, timeout_s=180):
     this_checkout = Release(python=Path(sys.executable), version=coord_core.__version__)
     cell = Cell(broker, Column.PRODUCTION, release=this_checkout, parent_folder=folder)
-    found = cell.run(timeout_s=180)
+    found = cell.run(timeout_s=timeout_s)
     assert not found.overlapping
     assert not found.hung_processes
     assert outcome.BEAT not in found.ended_processes
@@ -120,10 +122,12 @@ def test_calls_and_workers_survive_with_the_settings_for_production(fault, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.skipif(not RABBITMQ_PROGRAMS, reason="run `python3 -m scripts.engines rabbitmq`")
 @pytest.mark.parametrize("fault", FaultyRabbitMQ.rows, ids=lambda fault: fault.name.lower())
 def test_calls_and_workers_survive_on_rabbitmq_4_with_the_settings_for_production(fault, tmp_path):
-    check_production_cell(FaultyRabbitMQ(fault, programs=Path(RABBITMQ_PROGRAMS)), tmp_path)
+    broker = FaultyRabbitMQ(fault, programs=Path(RABBITMQ_PROGRAMS))
+    check_production_cell(broker, tmp_path, timeout_s=180 + DEAD_LETTER_RETRY_S)
 
 
 @pytest.mark.parametrize("reason", [LOST_ACKNOWLEDGEMENT, RESTORED_WHILE_RUNNING])

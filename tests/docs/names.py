@@ -28,9 +28,10 @@ ELSEWHERE = {
     "master_frozen",
     "master_stopped",
     "node_killed",
-    # names of RabbitMQ's queues and commands
+    # names of RabbitMQ's queues, commands and settings
     "celery_delayed_0",
     "check_alarms",
+    "dead_letter_worker_publisher_confirm_timeout",
     # directives of nginx
     "proxy_ssl_name",
     "proxy_ssl_trusted_certificate",
