@@ -11,6 +11,8 @@ AIRFLOW_VENV  := .venv-airflow
 AIRFLOW_BIN   := $(AIRFLOW_VENV)/bin
 AIRFLOW_STAMP := $(AIRFLOW_VENV)/.installed
 AIRFLOW_PINS  := constraints/airflow.txt
+# The newest Python that Airflow supports: docs/adr/0133-python-versions.md.
+AIRFLOW_PYTHON := 3.14
 
 # What checks the chart, the compose file and the image: 160 MB, so it has an environment of its own.
 DEPLOY_TOOLS := build/deploy-tools
@@ -18,8 +20,10 @@ DEPLOY_PINS  := constraints/deploy.txt
 BUILDER      := build/builder
 
 # Packages that only slow tests use: the client of Amazon SQS with moto, which imitates it; web servers and task queues; Flower
-# and other monitors of Celery; celery-exporter.
-SLOW_PACKAGES := build/sqs/.installed build/frameworks/.installed build/monitors/.installed build/exporter/.installed
+# and other monitors of Celery.
+SLOW_PACKAGES := build/sqs/.installed build/frameworks/.installed build/monitors/.installed
+# celery-exporter does not support Python 3.13, so it has an environment of its own.
+EXPORTER := build/exporter
 
 # Of the tests of users' programs, these tell most about nodes on a database: failovers, processes that are killed, and topics.
 ON_DATABASE := tests/client/test_cluster.py tests/client/resources/test_topics.py tests/cli/commands/test_lock.py tests/coord_celery/worker/test_worker.py
@@ -71,7 +75,7 @@ $(STAMP): pyproject.toml $(PINS)
 	@$(PYTHON) -m scripts.environment $(VENV) $(PINS) dev
 
 $(AIRFLOW_STAMP): pyproject.toml $(AIRFLOW_PINS)
-	@$(PYTHON) -m scripts.environment $(AIRFLOW_VENV) $(AIRFLOW_PINS) airflow,dev
+	@$(PYTHON) -m scripts.pythons $(AIRFLOW_PYTHON) -m scripts.environment $(AIRFLOW_VENV) $(AIRFLOW_PINS) airflow,dev
 
 $(DEPLOY_TOOLS)/.installed: $(DEPLOY_PINS) scripts/helm.py
 	$(PYTHON) -m venv $(DEPLOY_TOOLS)
@@ -82,6 +86,11 @@ $(DEPLOY_TOOLS)/.installed: $(DEPLOY_PINS) scripts/helm.py
 $(SLOW_PACKAGES): build/%/.installed: $(STAMP) constraints/%.txt
 	rm -rf $(@D)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --target $(@D) --requirement constraints/$*.txt
+	@touch $@
+
+$(EXPORTER)/.installed: constraints/exporter.txt
+	$(PYTHON) -m scripts.pythons 3.12 -m venv --clear $(EXPORTER)
+	$(EXPORTER)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
 
 setup: $(STAMP) ## create the virtual environment
@@ -140,7 +149,9 @@ test-more: setup-more ## run the longer tests that a build must pass: real proce
 longer-tests:
 	$(PYTEST) $(PARALLEL) $(MORE)
 
-test-versions: deps ## run a few tests with the lowest packages, the newest Python and the oldest Airflow
+test-versions: deps ## run a few tests with the lowest packages and Python, the newest Python and the oldest Airflow
+	@# Two parts need the oldest Python.  If it is missing, they must not install it at the same time.
+	@$(PYTHON) -m scripts.pythons 3.11 -c ''
 	@$(MAKE) --no-print-directory -j 3 short-lowest short-pythons short-airflow
 
 # Each is one process, so they run side by side.
@@ -158,7 +169,7 @@ test-all: ## run all other tests, which are the targets from here to mutants; so
 GO_ON  := || failed=1;
 RESULT := [ -z "$$failed" ]
 
-test-slow: setup-more $(SLOW_PACKAGES) ## run the tests that are marked as slow
+test-slow: setup-more $(SLOW_PACKAGES) $(EXPORTER)/.installed ## run the tests that are marked as slow
 	$(PYTEST) $(PARALLEL) $(SLOW) --ignore tests/deploy/test_kubernetes.py --ignore tests/guests  # see test-deploy, test-machines
 
 test-slow-airflow: deps-more $(AIRFLOW_STAMP) ## the same for the Airflow provider

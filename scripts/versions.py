@@ -11,7 +11,8 @@ import tomllib
 from pathlib import Path
 
 from scripts import deps
-from scripts.environment import PROJECT, ROOT, create, find_conda, install, install_from_conda_forge
+from scripts.environment import ROOT, create, install
+from scripts.pythons import at_most, find, supported
 
 #: The exit code of pytest after Ctrl-C.
 _INTERRUPTED = 2
@@ -65,6 +66,12 @@ MWAA_TESTS = [
 MWAA_TOOLS = ["gevent", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist"]
 BUILD = ROOT / "build"
 PINS = ROOT / "constraints"
+#: Old packages have no builds for newer Pythons.  So the lowest packages and the oldest releases of Airflow run with this one.
+OLDEST_PYTHON = supported()[0]
+#: The newest Python in an image of Amazon MWAA.
+MWAA_PYTHON = "3.12"
+#: The newest Python that Airflow supports.  The Makefile has it, too.
+AIRFLOW_PYTHON = "3.14"
 
 #: The environments in which tests have failed.  The other environments are still tested.
 _failed: list[str] = []
@@ -89,10 +96,10 @@ def _chosen_tests() -> list[str]:
 
 
 def lowest() -> None:
-    """Test the oldest packages that pyproject.toml allows.  Further arguments replace the tests."""
+    """Test the oldest packages and the oldest Python that pyproject.toml allows.  Further arguments replace the tests."""
     environment = BUILD / "lowest"
     shutil.rmtree(environment, ignore_errors=True)
-    pip, uv = create(environment)
+    pip, uv = create(environment, at_most(OLDEST_PYTHON))
     subprocess.run([*pip, "uv"], check=True)
     subprocess.run([*uv, "--resolution", "lowest-direct", "--editable", f"{ROOT}[dev,redis]"], check=True)
     _run_tests(environment, QUICK, *(f"--ignore={tests}" for tests in SQLALCHEMY_2_TESTS), *_chosen_tests())
@@ -130,7 +137,7 @@ def mwaa() -> None:
     for release in arguments[:1] or images:
         print(f"Airflow {release}", flush=True)
         shutil.rmtree(environment, ignore_errors=True)
-        pip, _ = create(environment)
+        pip, _ = create(environment, at_most(MWAA_PYTHON))
         if arguments[1:]:
             pins, tests = arguments[1], [*MWAA_TESTS, *HOOK_TESTS]
             wanted = [f"{ROOT}[console,redis{',airflow' if has_provider(release) else ''}]", f"apache-airflow=={release}"]
@@ -143,52 +150,33 @@ def mwaa() -> None:
         _run_tests(environment, QUICK, *tests)
 
 
-def supported_pythons() -> list[str]:
-    """Return the versions that pyproject.toml names, from the oldest to the newest."""
-    classifiers = tomllib.loads(PROJECT.read_text())["project"]["classifiers"]
-    return [line.rpartition(" ")[2] for line in classifiers if line.startswith("Programming Language :: Python :: 3.")]
-
-
-def _get_python(version: str) -> str:
-    """Return the path of this version of Python.  If it is not on the PATH, it comes from conda-forge, or else from uv."""
-    folder = BUILD / "pythons" / version
-    for python in (shutil.which(f"python{version}"), shutil.which(folder / "bin" / "python")):
-        # pyenv has a program for each version, which fails unless that version is selected.
-        if python and subprocess.run([python, "-c", ""], check=False, stderr=subprocess.DEVNULL).returncode == 0:
-            return python
-    if find_conda():
-        install_from_conda_forge(folder, f"python={version}")
-        return str(folder / "bin" / "python")
-    pip, (uv, *_) = create(BUILD / "pythons" / "uv")
-    subprocess.run([*pip, "uv"], check=True)
-    subprocess.run([uv, "venv", "--quiet", "--clear", "--python", version, folder], check=True)
-    return str(folder / "bin" / "python")
-
-
 def pythons() -> None:
-    """Test each supported Python but the oldest, which CI uses; `--short`: the newest.  Other arguments replace the tests."""
-    for version in supported_pythons()[-1 if _is_short() else 1 :]:
+    """Test each supported Python; `--short`: only the newest.  Other arguments replace the tests."""
+    versions = supported()[-1:] if _is_short() else supported()
+    for version in versions:
         print(f"Python {version}", flush=True)
         environment = BUILD / f"python-{version}"
-        install(environment, PINS / "dev.txt", "dev", python=_get_python(version))
+        install(environment, PINS / "dev.txt", "dev", python=find(version))
         _run_tests(environment, QUICK, *_chosen_tests())
 
 
 def airflow() -> None:
     """Run DAGs with the oldest supported Airflow.  Without `--short`, also run longer tests, and test the hook with Airflow 2."""
     oldest = BUILD / "airflow-oldest"
-    install(oldest, PINS / "airflow-oldest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-oldest.in")])
+    python = at_most(OLDEST_PYTHON)
+    install(oldest, PINS / "airflow-oldest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-oldest.in")], python)
     _run_tests(oldest, QUICK if _is_short() else "not slow", "tests/coord_airflow")
     if not _is_short():
         _run_tests(oldest, "slow", *SLOW_AIRFLOW_TESTS)
-        install(BUILD / "airflow-2", PINS / "airflow-2.txt", "", ["--requirement", str(PINS / "airflow-2.in")])
+        install(BUILD / "airflow-2", PINS / "airflow-2.txt", "", ["--requirement", str(PINS / "airflow-2.in")], python)
         _run_tests(BUILD / "airflow-2", "", *HOOK_TESTS)
 
 
 def airflow_previous() -> None:
     """Run DAGs with the minor release of Airflow before the newest one."""
     previous = BUILD / "airflow-previous"
-    install(previous, PINS / "airflow-previous.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-previous.in")])
+    packages = ["--requirement", str(PINS / "airflow-previous.in")]
+    install(previous, PINS / "airflow-previous.txt", "airflow,dev", packages, at_most(AIRFLOW_PYTHON))
     _run_tests(previous, "not slow", "tests/coord_airflow")
     _run_tests(previous, "slow", *SLOW_AIRFLOW_TESTS)
 
@@ -197,7 +185,7 @@ def airflow_celery() -> None:
     """Test with the CeleryExecutor, Redis and PostgreSQL, also with two schedulers and two triggerers; a quarter of an hour."""
     deps.install(deps.QUICK | deps.POSTGRESQL)
     providers = ["--requirement", str(PINS / "airflow-celery.in")]
-    install(BUILD / "airflow-celery", PINS / "airflow-celery.txt", "airflow,dev", providers)
+    install(BUILD / "airflow-celery", PINS / "airflow-celery.txt", "airflow,dev", providers, at_most(AIRFLOW_PYTHON))
     _run_tests(BUILD / "airflow-celery", "slow", "--capture=no", *CELERY_EXECUTOR_TESTS, *sys.argv[2:])
 
 

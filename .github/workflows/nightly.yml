@@ -37,7 +37,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # test-engines runs programs from build/engines as the user postgres, who must be able to enter the home directory.
       - run: chmod o+x "$HOME"
       # Containers, network namespaces and small disks need root.  The runner has conda, for the programs from conda-forge.

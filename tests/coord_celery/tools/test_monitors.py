@@ -140,14 +140,14 @@ def test_flower_on_the_topic_shows_earlier_tasks_and_whether_the_worker_has_stop
 # --- celery-exporter --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="celery-exporter does not support this Python")
 def test_exporter_counts_a_waiting_task_as_started_twice(make_depot, redis_socket, port):
     """The exporter knows only Celery's default exchanges, so this app has a database of Redis to itself."""
     broker = f"redis+socket://{redis_socket}?virtual_host=41"
     depot = make_depot(broker_url=broker, control_exchange="celery", event_exchange="celeryev")
     start_worker(depot)
-    program = [sys.executable, "-c", "from src.cli import cli; cli()", "--broker-url", broker, "--host", HOST, "--port", str(port)]
-    exporter = Server(depot.start("exporter", *program, PYTHONPATH=packages("exporter")), port)
+    python = f"{packages('exporter')}/bin/python"
+    program = [python, "-c", "from src.cli import cli; cli()", "--broker-url", broker, "--host", HOST, "--port", str(port)]
+    exporter = Server(depot.start("exporter", *program), port)
 
     def shows(**expected):
         families = text_string_to_metric_families(exporter.get("/metrics"))
