@@ -22,6 +22,7 @@ PARALLEL = ["-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
 SHORT_TESTS = [
     "tests/cli/test_main.py",
     "tests/client/test_client.py",
+    "tests/client/test_dropped_client.py",
     "tests/client/blocking/test_thread_pools.py",
     "tests/client/runtime/test_running_work.py",
     "tests/server/monitoring/test_monitoring.py",

@@ -10,6 +10,7 @@ statement gets an object of its own. If it is dropped too early, the statement's
 
 import asyncio
 import logging
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -23,6 +24,9 @@ logger = logging.getLogger("coord.client")
 
 #: Exceptions that interrupt the body of a `with` statement.  After them, the exit does not wait for the cluster's response.
 INTERRUPTIONS = (asyncio.CancelledError, KeyboardInterrupt)
+
+#: From Python 3.15 on, an `ExitStack` gets `__exit__` in the same way as a `with` statement, so the two cannot be told apart.
+_STACKS_LOOK_LIKE_STATEMENTS = sys.version_info >= (3, 15)
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -57,7 +61,7 @@ class Hold:
         self._release = release
         exit_ = self.exit and self.exit()
         if exit_ is not None:
-            self._guard = weakref.finalize(exit_, send, self._end_dropped if self.manager is None else self.end)
+            self._guard = weakref.finalize(exit_, send, self._end_dropped)
             self._guard.atexit = False
 
     async def end(self, release: Release | None = None) -> None:
@@ -69,10 +73,19 @@ class Hold:
             await release()
 
     async def _end_dropped(self) -> None:
-        """An exception has kept an `ExitStack` from ending, or the program has dropped one and works on."""
+        """An exception has kept `__exit__` from running, or the program has dropped an `ExitStack` and works on."""
         if not self._is_over:
-            logger.warning("an ExitStack was garbage-collected before it was closed: the lock or leadership in it is released")
+            self._warn_of_dropped_stack()
         await self.end()
+
+    def _warn_of_dropped_stack(self) -> None:
+        if self.manager is None:
+            logger.warning("an ExitStack was garbage-collected before it was closed: the lock or leadership in it is released")
+        elif _STACKS_LOOK_LIKE_STATEMENTS:
+            logger.warning(
+                "an ExitStack was garbage-collected before it was closed, or a with statement was interrupted at its end:"
+                " the lock or leadership in it is released"
+            )
 
     def leave(self, client: Runner, release: Release, error: BaseException | None) -> None:
         """Release the resource at the end of the statement, and wait for that. `error`: the exception of the body."""
@@ -99,7 +112,7 @@ class _ExitAttribute:
         hold = Hold()
         hold.manager = manager
         # Use `partial` and not a Python wrapper function: the traceback of an exception in a wrapper would keep `exit_` alive.
-        # `manager` is None when `contextlib.ExitStack` looks the method up on the class.
+        # `manager` is None when `contextlib.ExitStack` looks the method up on the class, as it does before Python 3.15.
         exit_ = partial(self._method, hold=hold) if manager is None else partial(self._method, manager, hold=hold)
         hold.exit = weakref.ref(exit_)
         _latest_hold.hold = weakref.ref(hold)
