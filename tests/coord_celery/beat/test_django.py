@@ -16,6 +16,7 @@ from tests.support.waiting import until
 pytestmark = [
     pytest.mark.more,
     pytest.mark.skipif(not find_spec("django_celery_beat"), reason="needs django-celery-beat: see constraints/dev.in"),
+    pytest.mark.skipif(not find_spec("ephem"), reason="needs ephem, which has no wheel for Python 3.15"),
 ]
 
 SETTINGS = """

@@ -1,6 +1,7 @@
 """When entries are due, and what happens to missed due times.  The tests pass the time as an argument."""
 
 from datetime import UTC, datetime, timedelta
+from importlib.util import find_spec
 from random import Random
 from zoneinfo import ZoneInfo
 
@@ -15,6 +16,8 @@ SECOND = 1_000
 HOUR = 3_600 * SECOND
 START = milliseconds(datetime(2026, 11, 25, 12, tzinfo=UTC))
 LATE = 60 * SECOND
+
+needs_ephem = pytest.mark.skipif(not find_spec("ephem"), reason="needs ephem, which has no wheel for Python 3.15")
 
 
 def in_berlin(value):
@@ -136,6 +139,7 @@ def test_crontab_due_times_agree_with_celerys_is_due(day, value):
         after = due
 
 
+@needs_ephem
 def test_sunset_is_not_an_hour_off_when_clocks_change():
     """Before 5.7, Celery would run the task again an hour later."""
     for day, hour in ((datetime(2026, 3, 29, tzinfo=BERLIN), 19), (datetime(2026, 10, 25, tzinfo=BERLIN), 16)):
@@ -143,6 +147,7 @@ def test_sunset_is_not_an_hour_off_when_clocks_change():
         assert [(due.day, due.hour) for due in found] == [(day.day, hour), (day.day + 1, hour)]
 
 
+@needs_ephem
 def test_solar_event_is_due_once_a_day():
     found = due_times(in_berlin(solar("sunset", 52.5, 13.4)), datetime(2026, 6, 20, 12, tzinfo=BERLIN), 3)
     assert [due.day for due in found] == [20, 21, 22]
