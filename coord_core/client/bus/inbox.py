@@ -5,7 +5,7 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from itertools import count
-from typing import Any, Protocol, cast
+from typing import Any, NoReturn, Protocol, cast
 
 import msgspec
 
@@ -13,6 +13,7 @@ from coord_core.client.arguments import is_coroutine_function
 from coord_core.client.runtime.callbacks import CallbackThread
 from coord_core.client.runtime.nested_calls import Activity, Blocked
 from coord_core.client.runtime.running import CANCELLED, CallOutcome, run
+from coord_core.client.token import refuse_pickling
 from coord_core.protocol.bus import MESSAGE_BYTES_MAX
 from coord_core.system.greenlets import Hub
 
@@ -60,6 +61,9 @@ class Inbox:
         self.closed = False
         #: Called with each new task that runs handlers.
         self.on_task: Callable[[asyncio.Task[None]], object] = lambda _: None
+
+    def __reduce__(self) -> NoReturn:
+        refuse_pickling()
 
     def offer(self, job: BusMessage) -> bool:
         """Accept a message; return False if the queue is full."""
