@@ -13,7 +13,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 from coord_core.system import forks
 from coord_core.system.greenlets import new_held_lock, patched_by
@@ -95,22 +95,46 @@ async def _outcome_of(awaitable: Awaitable[object]) -> tuple[object, BaseExcepti
         return None, error
 
 
+class _AsyncioState(NamedTuple):
+    """The running loop of a thread, its running task, and its hooks for async generators."""
+
+    loop: asyncio.AbstractEventLoop | None
+    #: From Python 3.14 on, a thread has one running task, and not one for each loop.
+    task: asyncio.Task[Any] | None
+    hooks: tuple[Any, ...]
+
+    @classmethod
+    def take(cls) -> "_AsyncioState":
+        """Return the state of this thread, which then has no running loop and no running task."""
+        loop: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
+        task = None if loop is None else asyncio.current_task(loop)
+        if task is not None:
+            asyncio._leave_task(task.get_loop(), task)
+        asyncio._set_running_loop(None)
+        return cls(loop, task, sys.get_asyncgen_hooks())
+
+    def restore(self) -> None:
+        asyncio._set_running_loop(self.loop)
+        if self.task is not None:
+            asyncio._enter_task(self.task.get_loop(), self.task)
+        sys.set_asyncgen_hooks(*self.hooks)
+
+
 def _hide_loop_from_other_greenlets() -> None:
-    """Give the current greenlet its own running loop and hooks for async generators, which Python keeps for each thread.
+    """Give the current greenlet its own `_AsyncioState`, which Python keeps for each thread.
 
     Otherwise the tasks of a worker could not call `asyncio.run`, and Django would refuse their queries.
     """
     greenlet = import_module("greenlet")
     own, former_trace = greenlet.getcurrent(), greenlet.gettrace()
-    hidden = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
-    asyncio._set_running_loop(None)
+    hidden = _AsyncioState.take()
 
     def swap(event: str, origin_and_target: tuple[Any, Any]) -> None:
         nonlocal hidden
         if own in origin_and_target:
-            (loop, hooks), hidden = hidden, (asyncio._get_running_loop(), sys.get_asyncgen_hooks())
-            asyncio._set_running_loop(loop)
-            sys.set_asyncgen_hooks(*hooks)
+            of_origin = _AsyncioState.take()
+            hidden.restore()
+            hidden = of_origin
         if former_trace is not None:
             former_trace(event, origin_and_target)
 
