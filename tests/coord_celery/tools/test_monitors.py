@@ -147,7 +147,7 @@ def test_exporter_counts_a_waiting_task_as_started_twice(make_depot, redis_socke
     start_worker(depot)
     python = f"{packages('exporter')}/bin/python"
     program = [python, "-c", "from src.cli import cli; cli()", "--broker-url", broker, "--host", HOST, "--port", str(port)]
-    exporter = Server(depot.start("exporter", *program), port)
+    exporter = Server(depot.start("exporter", *program, PYTHONPATH=""), port)
 
     def shows(**expected):
         families = text_string_to_metric_families(exporter.get("/metrics"))
