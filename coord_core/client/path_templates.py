@@ -17,6 +17,7 @@ from urllib.parse import quote
 from uuid import UUID
 
 from coord_core.errors import InvalidRequest
+from coord_core.system.signatures import read_signature
 
 #: A field as `str.format` has them: the parameter, its attributes and items, and a format.  Other braces are literal.
 _FIELD = re.compile(r"\{(?P<field>(?P<parameter>\w*)(?:\.\w+|\[[^][{}]+\])*)(?::(?P<format>[^{}]*))?\}")
@@ -38,7 +39,7 @@ class PathTemplate:
         """Return None if the path has no fields.  Raises `InvalidRequest` if a field is wrong, or seems to be mistyped."""
         if "{" not in path and "}" not in path:
             return None
-        signature = inspect.signature(function)
+        signature = read_signature(function)
         wrong = [it[0] for it in _FIELD.finditer(path) if it["parameter"] not in signature.parameters]
         wrong += [it[0] for it in _BRACE_AND_NAME.finditer(_FIELD.sub("/", path)) if (it[1] or it[2]) in signature.parameters]
         if wrong:

@@ -8,5 +8,6 @@
 - `event_loop`: chooses between uvloop and asyncio's own loop.  `thread_loop`: makes the loop of a background thread.
 - `atomic_file`: replaces a file in one step.
 - `malloc`: keeps the heap from growing.
+- `signatures`: reads a function's signature without evaluating its annotations.
 - `interpreter`: starts another Python that finds the same modules.
 """

@@ -36,6 +36,7 @@ from coord_celery.definition.parameters import Default, Given, Parameters, Place
 from coord_celery.definition.values import text_of, without_process_details
 from coord_celery.messages import MESSAGE_ID_HEADER, TENANT_HEADER
 from coord_celery.setting_names import misconfigured
+from coord_core.system.signatures import read_signature
 
 logger = logging.getLogger("coord.celery")
 
@@ -292,7 +293,7 @@ def _call_by_name(key: KeyFunction, places: Places, args: Sequence[Any], kwargs:
     """Call a key function, and give each of its parameters the call's argument of the same name."""
     key_args = []
     key_kwargs = {}
-    for name, parameter in inspect.signature(key).parameters.items():
+    for name, parameter in read_signature(key).parameters.items():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue
         value = _value_for_parameter(parameter, places, args, kwargs)
@@ -484,7 +485,7 @@ def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, *, removed: set[str]
     unique_on = task.coord_options._key_names
     try:
         if callable(key):
-            signature = inspect.signature(key)
+            signature = read_signature(key)
             signature.bind(*args, **kwargs)  # raises if the arguments do not fit
             return removed.isdisjoint(signature.parameters)
         if key is None and unique_on is None:

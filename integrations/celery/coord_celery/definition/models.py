@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from coord_celery.adapter.task import Arguments, pydantic_converter
+from coord_core.system.signatures import read_signature
 
 
 class SentModel(dict[str, Any]):
@@ -51,7 +52,7 @@ def converter_of(body: Any) -> Callable[[Any, Any], Arguments] | None:
         return None
 
     positional_kinds = inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD
-    names = [name for name, parameter in inspect.signature(wrapper).parameters.items() if parameter.kind in positional_kinds]
+    names = [name for name, parameter in read_signature(wrapper).parameters.items() if parameter.kind in positional_kinds]
     names_without_self = names[len(self_args) :]
 
     def with_models(args: Any, kwargs: Any) -> Arguments:

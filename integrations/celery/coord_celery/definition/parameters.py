@@ -18,10 +18,8 @@ looked for once for each shape.
 import functools
 import inspect
 import itertools
-import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from importlib import import_module
 from inspect import Parameter, Signature
 from types import FunctionType, MethodType
 from typing import Any, TypeAlias
@@ -36,6 +34,7 @@ from coord_celery.definition.wrappers import (
     forwarding_of_method,
     texts_of,
 )
+from coord_core.system.signatures import read_signature
 
 #: How many wrappers are followed, and for how many shapes of calls a task remembers the result.
 _WRAPPERS_MAX = 64
@@ -162,11 +161,8 @@ class _Layer:
 
 
 def _signature_of(function: Any) -> Signature:
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):  # annotations may name types that are imported only for type checkers
-        options["annotation_format"] = import_module("annotationlib").Format.STRING
     try:
-        return inspect.signature(function, **options)
+        return read_signature(function)
     except (TypeError, ValueError):  # some C functions have no signature
         return _ANY_SIGNATURE
 
