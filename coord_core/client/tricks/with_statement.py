@@ -83,8 +83,8 @@ class Hold:
             logger.warning("an ExitStack was garbage-collected before it was closed: the lock or leadership in it is released")
         elif _STACKS_LOOK_LIKE_STATEMENTS:
             logger.warning(
-                "an ExitStack was garbage-collected before it was closed, or a with statement was interrupted at its end:"
-                " the lock or leadership in it is released"
+                "an ExitStack was garbage-collected before it was closed, or a with statement did not reach its end"
+                " (for example, in a dropped generator): the lock or leadership in it is released"
             )
 
     def leave(self, client: Runner, release: Release, error: BaseException | None) -> None:
