@@ -182,7 +182,8 @@ def test_each_signal_has_at_most_one_handler_of_the_plugin(app):
 
 def test_only_the_adapter_uses_private_names_of_celery():
     """These few are Python's, and one of wrapt, which `test_every_call_served.py` tests."""
-    assert foreign_private_names(OTHERS) == {"_exit", "_get_running_loop", "_set_running_loop", "_self_wrapper"}
+    of_python = {"_exit", "_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop"}
+    assert foreign_private_names(OTHERS) == of_python | {"_self_wrapper"}
 
 
 def test_each_private_name_that_the_adapter_uses_is_checked():

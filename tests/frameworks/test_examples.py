@@ -116,7 +116,8 @@ def test_example_works_in_two_tests_of_one_process(machine, framework):
     imports, body = USERS_TESTS[framework]
     (leader,) = (block for block in blocks_of(RECIPES) if block.title == "web.py")
     (machine.directory / "web.py").write_text(leader.text)
-    (machine.directory / "twice.py").write_text(f"{imports}\nfor _ in range(2):\n    {body}\n")
+    # From Python 3.14 on, the processes of a pool import the main module.
+    (machine.directory / "twice.py").write_text(f"{imports}\nfor _ in range(2 if __name__ == '__main__' else 0):\n    {body}\n")
     assert machine.start("python twice.py").wait(TIMEOUT_S) == 0
     assert "Traceback" not in machine.output()
 

@@ -8,15 +8,27 @@ import gc
 import json
 import signal
 import sys
+import weakref
 from collections import Counter
+from types import BuiltinFunctionType
 
 from coord_core.cli.main import run
 from coord_core.server import gc_tuning
 from coord_core.server.net import peers
 
 
+def is_in_cache_of_classes(thing: object) -> bool:
+    """One `isinstance(value, Mapping)` stores a weak reference to the value's class, and a callback, in each subclass of `Mapping`.
+
+    That happens once for each class, so it is no leak.
+    """
+    if type(thing) is weakref.ref:
+        return isinstance(thing(), type)
+    return type(thing) is BuiltinFunctionType and thing.__name__ == "_destroy"
+
+
 def report(*_: object) -> None:
-    types = (type(each) for each in gc.get_objects())
+    types = (type(each) for each in gc.get_objects() if not is_in_cache_of_classes(each))
     print(json.dumps(Counter(f"{each.__module__}.{each.__qualname__}" for each in types)), flush=True)
 
 
