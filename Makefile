@@ -22,7 +22,7 @@ BUILDER      := build/builder
 # Packages that only slow tests use: the client of Amazon SQS with moto, which imitates it; web servers and task queues; Flower
 # and other monitors of Celery.
 SLOW_PACKAGES := build/sqs/.installed build/frameworks/.installed build/monitors/.installed
-# celery-exporter does not support Python 3.13, so it has an environment of its own.
+# celery-exporter needs Python 3.12 or older, so it has an environment of its own.
 EXPORTER := build/exporter
 
 # Of the tests of users' programs, these tell most about nodes on a database: failovers, processes that are killed, and topics.
@@ -71,10 +71,10 @@ help: ## list the targets
 	@echo; echo 'python3 -m scripts.NAME, for rare tasks:'
 	@for file in scripts/*.py; do printf '%s\t%s\n' "$$(basename $$file .py)" "$$(head -n 1 $$file | tr -d '"')"; done | expand -t 19
 
-$(STAMP): pyproject.toml $(PINS)
+$(STAMP): pyproject.toml .python-version $(PINS)
 	@$(PYTHON) -m scripts.environment $(VENV) $(PINS) dev
 
-$(AIRFLOW_STAMP): pyproject.toml $(AIRFLOW_PINS)
+$(AIRFLOW_STAMP): pyproject.toml .python-version $(AIRFLOW_PINS)
 	@$(PYTHON) -m scripts.pythons $(AIRFLOW_PYTHON) -m scripts.environment $(AIRFLOW_VENV) $(AIRFLOW_PINS) airflow,dev
 
 $(DEPLOY_TOOLS)/.installed: $(DEPLOY_PINS) scripts/helm.py
@@ -149,7 +149,7 @@ test-more: setup-more ## run the longer tests that a build must pass: real proce
 longer-tests:
 	$(PYTEST) $(PARALLEL) $(MORE)
 
-test-versions: deps ## run a few tests with the lowest packages and Python, the newest Python and the oldest Airflow
+test-versions: deps ## run a few tests with the oldest Python and packages, with the newest Python, and with the oldest Airflow
 	@# Two parts need the oldest Python.  If it is missing, they must not install it at the same time.
 	@$(PYTHON) -m scripts.pythons 3.11 -c ''
 	@$(MAKE) --no-print-directory -j 3 short-lowest short-pythons short-airflow

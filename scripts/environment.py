@@ -18,6 +18,11 @@ _BUILDERS = ("hatchling", "editables")
 
 def create(folder: Path, python: str = sys.executable) -> tuple[list[str], list[str]]:
     """Create an empty environment.  Return the commands by which pip and uv install packages into it."""
+    # `venv` would keep the link to the folder's former Python.
+    former = shutil.which(folder / "bin" / "python")
+    if former and subprocess.check_output([former, "-V"]) != subprocess.check_output([python, "-V"]):
+        shutil.rmtree(folder)
+
     if subprocess.run([python, "-m", "venv", folder], check=False).returncode != 0:
         sys.exit(f"{python} cannot create the environment {folder}.  On Debian or Ubuntu, install the package python3-venv")
     own = str(folder / "bin" / "python")
@@ -28,7 +33,8 @@ def create(folder: Path, python: str = sys.executable) -> tuple[list[str], list[
 def install(folder: Path, pins: Path, extras: str, packages: Sequence[str] = (), python: str = sys.executable) -> None:
     """Install the project with `extras`, and `packages`, in the versions that `pins` names."""
     stamp = folder / ".installed"
-    if stamp.exists() and stamp.stat().st_mtime > max(PROJECT.stat().st_mtime, pins.stat().st_mtime):
+    changed_s = max(source.stat().st_mtime for source in (PROJECT, pins, ROOT / ".python-version"))
+    if stamp.exists() and stamp.stat().st_mtime > changed_s:
         return
     pip, uv = create(folder, python)
 

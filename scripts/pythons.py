@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tomllib
 
 from scripts.environment import PROJECT, ROOT, create, find_conda, install_from_conda_forge
 
@@ -13,6 +12,8 @@ _FOLDER = ROOT / "build" / "pythons"
 
 def supported() -> list[str]:
     """Return the versions that pyproject.toml names, from the oldest to the newest."""
+    import tomllib  # not at the top: with a Python that is too old, `scripts.environment` says what to do
+
     classifiers = tomllib.loads(PROJECT.read_text())["project"]["classifiers"]
     return [line.rpartition(" ")[2] for line in classifiers if line.startswith("Programming Language :: Python :: 3.")]
 
@@ -29,7 +30,7 @@ def find(version: str) -> str:
         return str(folder / "bin" / "python")
     pip, (uv, *_) = create(_FOLDER / "uv")
     subprocess.run([*pip, "uv"], check=True)
-    subprocess.run([uv, "venv", "--quiet", "--clear", "--python", version, folder], check=True)
+    subprocess.run([uv, "venv", "--quiet", "--clear", "--managed-python", "--python", version, folder], check=True)
     return str(folder / "bin" / "python")
 
 

@@ -35,6 +35,8 @@ SHORT_TESTS = [
 ]
 #: These slow tests also run with the oldest Celery, because its releases start workers and their processes differently.
 WAYS_TO_START_CELERY = "tests/coord_celery/worker/test_ways_to_start.py"
+#: This longer test also runs with each Python, because their asyncio keeps its running task in different places.
+ASYNCIO_IN_GREENLETS = "tests/coord_celery/events/test_handlers.py::test_async_handlers_work_in_a_monkey_patched_process"
 #: Nodes on a database, and fencing in SQL, need SQLAlchemy 2.  This is the lowest release with which both work, and their tests.
 SQLALCHEMY_2 = "sqlalchemy==2.0.43"
 SQLALCHEMY_2_TESTS = [
@@ -159,6 +161,8 @@ def pythons() -> None:
         environment = BUILD / f"python-{version}"
         install(environment, PINS / "dev.txt", "dev", python=find(version))
         _run_tests(environment, QUICK, *_chosen_tests())
+        if not sys.argv[2:]:
+            _run_tests(environment, "", ASYNCIO_IN_GREENLETS)
 
 
 def airflow() -> None:

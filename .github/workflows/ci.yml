@@ -35,6 +35,9 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: .ci/run
         env:
           TEST_ETCD_RAFT: ${{ github.workspace }}/build/etcd-raft

@@ -38,6 +38,9 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       # test-engines runs programs from build/engines as the user postgres, who must be able to enter the home directory.
       - run: chmod o+x "$HOME"
       # Containers, network namespaces and small disks need root.  The runner has conda, for the programs from conda-forge.
