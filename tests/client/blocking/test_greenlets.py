@@ -37,7 +37,10 @@ async def run_patched_program(library: str, mode: str, case: str, url: str) -> N
         program.send_signal(signal.SIGABRT)  # `faulthandler` prints where the program hangs
         output, _ = await program.communicate()
         pytest.fail(f"it hangs: {output.decode()}")
-    assert not output, output.decode()
+    lines = output.decode().splitlines()
+    if case == "dropping" and sys.version_info >= (3, 15):  # there, a dropped generator gets the warning of a dropped ExitStack
+        lines = [line for line in lines if "in a dropped generator" not in line]
+    assert not lines, output.decode()
     assert program.returncode == 0
 
 

@@ -94,7 +94,10 @@ async def test_generator_collected_on_the_clients_thread_releases_its_lock(
     finally:
         gc.enable()
     await check_free(kind, shell, shell.connect(node))
-    assert "release" not in caplog.text
+    lines = caplog.text.splitlines()
+    if sys.version_info >= (3, 15):  # the generator cannot be told from a dropped ExitStack, for which there is a warning
+        lines = [line for line in lines if "in a dropped generator" not in line]
+    assert not [line for line in lines if "release" in line]
 
 
 async def test_release_in_a_garbage_collection_does_not_wait(node: list[str], shell: SyncShell) -> None:

@@ -82,7 +82,7 @@ _ADD_PIDFDS = f"""
 import os, runpy, signal
 
 today = runpy.run_path({str(ROOT / _PIDFDS)!r})
-os.pidfd_open = lambda pid: today["_call"](today["_PIDFD_OPEN"], pid, 0)
+os.pidfd_open = lambda pid, flags=0: today["_call"](today["_PIDFD_OPEN"], pid, flags)
 signal.pidfd_send_signal = lambda pidfd, signum: today["_call"](today["_PIDFD_SEND_SIGNAL"], pidfd, signum, 0, 0)
 """
 
