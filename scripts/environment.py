@@ -18,8 +18,8 @@ _BUILDERS = ("hatchling", "editables")
 
 def create(folder: Path, python: str = sys.executable) -> tuple[list[str], list[str]]:
     """Create an empty environment.  Return the commands by which pip and uv install packages into it."""
-    # `venv` would keep the link to the folder's former Python.
-    former = shutil.which(folder / "bin" / "python")
+    # `venv` would keep the link to the folder's former Python.  Only a folder that `venv` has made is deleted.
+    former = shutil.which(folder / "bin" / "python") if (folder / "pyvenv.cfg").exists() else None
     if former and subprocess.check_output([former, "-V"]) != subprocess.check_output([python, "-V"]):
         shutil.rmtree(folder)
 
