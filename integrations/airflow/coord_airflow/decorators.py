@@ -21,6 +21,7 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import is_a
 from coord_airflow.session import Seconds, duration, label_of, one_of
 from coord_airflow.templates import path_template, template, text
+from coord_core.system.signatures import read_signature
 from coord_core.text import escape_log
 
 _T = TypeVar("_T")
@@ -81,7 +82,7 @@ def locked(
     def decorate(function: Callable[..., _T]) -> Callable[..., _T]:
         if not inspect.isfunction(function):
             raise TypeError(f"@locked must stand below @task, directly above the function, but it got {function!r:.200}")
-        signature = inspect.signature(function)
+        signature = read_signature(function)
         wants_lock = _HELD_PARAMETER in signature.parameters
         # Hide `held` from Airflow, so that the DAG's author passes only the other arguments.
         given = signature.replace(parameters=[each for each in signature.parameters.values() if each.name != _HELD_PARAMETER])

@@ -198,6 +198,26 @@ def test_decorator_above_the_task_is_refused_when_the_dag_is_parsed():
         def load() -> None: ...
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="older Pythons evaluate annotations at once")
+def test_annotation_may_name_a_type_that_only_type_checkers_import(client: coord_core.Client, run: Any):
+    """Airflow evaluates the annotations of a task's own function, but not those of a function that the task calls."""
+
+    @locked("/warehouse/{{ table }}")
+    def write(table: Table, held: Lease) -> bool:  # noqa: F821
+        return client.lock("/warehouse/orders").is_held(held.token)
+
+    found = []
+    with DAG("annotated", schedule=None) as dag:
+
+        @task
+        def load() -> None:
+            found.append(write("orders"))
+
+        load()
+    assert run(dag).state == "success"
+    assert found == [True]
+
+
 def test_function_can_be_tested_without_airflow_and_without_a_cluster():
     """Airflow keeps the function as the attribute `function` of the task."""
 
