@@ -7,20 +7,17 @@ from scripts.environment import PROJECT, ROOT, create
 #: Each file in constraints/, and the packages that it pins.  A constraint keeps some of them at old versions.
 PINS = {
     "dev.txt": ["pyproject.toml", "--extra", "dev", "constraints/dev.in"],
-    "airflow.txt": ["pyproject.toml", "--extra", "dev", "--extra", "airflow", "--constraint", "constraints/airflow.in"],
+    "airflow.txt": ["pyproject.toml", "--extra", "dev", "--extra", "airflow"],
     "airflow-oldest.txt": [
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
-        *("constraints/airflow-oldest.in", "--constraint", "constraints/airflow.in"),
+        *("constraints/airflow-oldest.in", "--constraint", "constraints/airflow-older.in"),
     ],
     "airflow-previous.txt": [
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
-        *("constraints/airflow-previous.in", "--constraint", "constraints/airflow.in"),
+        *("constraints/airflow-previous.in", "--constraint", "constraints/airflow-older.in"),
     ],
-    "airflow-celery.txt": [
-        *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
-        *("constraints/airflow-celery.in", "--constraint", "constraints/airflow.in"),
-    ],
-    "airflow-2.txt": ["pyproject.toml", "constraints/airflow-2.in", "--constraint", "constraints/airflow.in"],
+    "airflow-celery.txt": ["pyproject.toml", "--extra", "dev", "--extra", "airflow", "constraints/airflow-celery.in"],
+    "airflow-2.txt": ["pyproject.toml", "constraints/airflow-2.in", "--constraint", "constraints/airflow-older.in"],
     "deploy.txt": ["constraints/deploy.in"],
     "exporter.txt": ["constraints/exporter.in"],
     "frameworks.txt": ["constraints/frameworks.in", "--constraint", "constraints/dev.txt"],
