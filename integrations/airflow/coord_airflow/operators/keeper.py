@@ -8,6 +8,7 @@ from coord_airflow.compat import AirflowFailException
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.lease import is_usable
+from coord_airflow.runs.states import is_working
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, duration, output
 from coord_airflow.templates import template
 from coord_core.aliases import released_names
@@ -71,7 +72,7 @@ class KeeperOperator(HoldLimit):
 
     def _has_other_active_task(self, ti: Any) -> bool:
         """Return whether another task works again.  If the DAG was paused, the event is as old as that pause."""
-        from coord_airflow.triggers.keeper import is_working, other_states
+        from coord_airflow.triggers.keeper import other_states
 
         return any(map(is_working, other_states(ti.dag_id, ti.run_id, [ti.task_id, *self._keepers])))
 

@@ -14,8 +14,15 @@ States: TypeAlias = dict[tuple[str, int], str | None]
 
 #: The states of tasks that Airflow does not start again by itself.
 ENDED = ("success", "failed", "skipped", "upstream_failed", "removed")
+#: The states of tasks that Airflow has yet to start.
+_IDLE_STATES = (None, "scheduled", "up_for_retry")
 #: Maximum number of task ids in one request, because Airflow puts them into a URL.  With more, the request is for all tasks.
 _TASK_IDS_MAX = 20
+
+
+def is_working(state: str | None) -> bool:
+    """Return whether Airflow has queued a task in this state, and it has not ended."""
+    return state not in (*ENDED, *_IDLE_STATES)
 
 
 def states_of(ti: Any, task_ids: Collection[str], *, index: int | None = None, run_id: str | None = None) -> States:

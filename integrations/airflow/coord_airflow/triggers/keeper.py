@@ -12,7 +12,7 @@ from asgiref.sync import sync_to_async
 from coord_airflow.hold_limit import remaining_hold_s
 from coord_airflow.internals import lookup
 from coord_airflow.runs.lease import Lease
-from coord_airflow.runs.states import ENDED
+from coord_airflow.runs.states import ENDED, is_working
 from coord_airflow.session import QUARANTINE_S
 from coord_airflow.triggers.base import SessionTrigger
 from coord_core import AsyncClient, CoordError, LockLost
@@ -20,8 +20,6 @@ from coord_core.text import escaped
 
 #: Seconds between two requests to Airflow for the states of the other tasks.
 _POLL_INTERVAL_S = 30.0
-#: The states of tasks that Airflow has yet to start.
-_IDLE_STATES = (None, "scheduled", "up_for_retry")
 
 
 class KeeperTrigger(SessionTrigger):
@@ -104,11 +102,6 @@ class KeeperTrigger(SessionTrigger):
             await asyncio.to_thread(lease.extend)
         except CoordError as error:
             self.log.warning("could not renew what %s holds: %s", escaped(self.session.get("label", "")), escaped(str(error)))
-
-
-def is_working(state: str | None) -> bool:
-    """Return whether Airflow has queued a task in this state, and it has not ended."""
-    return state not in (*ENDED, *_IDLE_STATES)
 
 
 def other_states(dag_id: str, run_id: str, task_ids: list[str]) -> list[str | None]:
