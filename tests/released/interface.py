@@ -109,6 +109,8 @@ def _own_base_classes(kind: type) -> list[type]:
 def _format_signature(name: str, call: Callable[..., Any]) -> str:
     if isinstance(call, enum.EnumType):  # its arguments are Python's own, and each release of Python describes them differently
         return f"{name}(value, names=..., *, module=..., qualname=..., type=..., start=..., boundary=...)"
+    if isinstance(call, typing.NewType):  # older Pythons give it no signature
+        return name
     try:
         signature = inspect.signature(call)
     except (TypeError, ValueError):  # some built-ins have no signature, for example an exception class with the default constructor
