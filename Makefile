@@ -6,6 +6,17 @@ STAMP  := $(VENV)/.installed
 # Fixed versions: a new release of a tool or library breaks `python3 -m scripts.upgrade`, not everybody's tests.
 PINS   := constraints/dev.txt
 
+# Without this, an older Python would fail later, with a SyntaxError or in pip.
+ifneq ($(shell $(PYTHON) -c 'import sys; print(sys.version_info >= (3, 14))'),True)
+$(error coord needs Python 3.14 or newer, and "$(PYTHON)" is not. Name one, as in: make $(MAKECMDGOALS) PYTHON=python3.14)
+endif
+
+# The newest Python.  Most tests run with the one of .python-version: docs/adr/0133-python-versions.md.
+NEWEST_PYTHON := 3.15
+NEWEST_VENV   := build/python-$(NEWEST_PYTHON)
+# Longer tests of what differs between Pythons.
+PYTHON_TESTS  := tests/coord_celery/events/test_handlers.py::test_async_handlers_work_in_a_monkey_patched_process
+
 # Airflow needs 150 packages, so it has an environment of its own: docs/adr/0019-airflow-environment.md.
 AIRFLOW_VENV  := .venv-airflow
 AIRFLOW_BIN   := $(AIRFLOW_VENV)/bin
@@ -36,8 +47,8 @@ SEEDS ?= 1
 SEARCH_SEED ?= $(shell date +%y%j)000
 
 # The parts of `make test-all`.  .github/workflows/nightly.yml has a job for each.
-PARTS := test-slow test-slow-airflow test-search test-engines test-lowest test-pythons test-airflows test-deploy test-machines \
-         test-model test-bench mutants
+PARTS := test-slow test-slow-airflow test-search test-engines test-airflow-celery test-deploy test-machines test-model \
+         test-bench mutants
 
 # The tiers of tests: tests/support/tiers.py.
 QUICK  := -m 'not more and not slow'
@@ -53,7 +64,7 @@ BASIC := tests/smoke tests/raft tests/conformance tests/storage tests/released t
 unexport PYTHONDONTWRITEBYTECODE
 
 # The order of sets is the same in each run of the tests that a commit must pass.  It varies in the nightly tests.
-test test-commit test-more test-versions: export PYTHONHASHSEED = 0
+test test-commit test-more test-newest-python: export PYTHONHASHSEED = 0
 
 PYTEST         := $(BIN)/python -m pytest -q
 AIRFLOW_PYTEST := $(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow
@@ -62,14 +73,14 @@ PROCESSES ?= $(shell $(PYTHON) -c 'import os; print(min(2 * os.cpu_count(), 8))'
 # A test that hangs and cannot be ended costs its process.  The run ends when that has happened three times.
 PARALLEL = -n $(PROCESSES) --dist loadgroup --max-worker-restart 2
 
-.PHONY: help setup setup-more demo airflow-demo test test-commit test-more test-versions test-all $(PARTS) fmt check sim bench \
+.PHONY: help setup setup-more demo airflow-demo test test-commit test-more test-newest-python test-all $(PARTS) fmt check sim bench \
         bench-celery bench-day bench-faults bench-peers docs build blocking deps deps-more lint types airflow-types macos-types \
-        quick-tests quick-airflow-tests longer-tests longer-airflow-tests short-lowest short-pythons short-airflow
+        quick-tests quick-airflow-tests longer-tests longer-airflow-tests
 
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 19
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 21
 	@echo; echo 'python3 -m scripts.NAME, for rare tasks:'
-	@for file in scripts/*.py; do printf '%s\t%s\n' "$$(basename $$file .py)" "$$(head -n 1 $$file | tr -d '"')"; done | expand -t 19
+	@for file in scripts/*.py; do printf '%s\t%s\n' "$$(basename $$file .py)" "$$(head -n 1 $$file | tr -d '"')"; done | expand -t 21
 
 $(STAMP): pyproject.toml .python-version $(PINS)
 	@$(PYTHON) -m scripts.environment $(VENV) $(PINS) dev
@@ -149,16 +160,10 @@ test-more: setup-more ## run the longer tests that a build must pass: real proce
 longer-tests:
 	$(PYTEST) $(PARALLEL) $(MORE)
 
-test-versions: deps ## run a few tests with the oldest Python and packages, with the newest Python, and with the oldest Airflow
-	@# Two parts need the oldest Python.  If it is missing, they must not install it at the same time.
-	@$(PYTHON) -m scripts.pythons 3.11 -c ''
-	@$(MAKE) --no-print-directory -j 3 short-lowest short-pythons short-airflow
-
-# Each is one process, so they run side by side.
-short-lowest short-pythons short-airflow: short-%:
-	@mkdir -p build
-	@trap : INT; $(PYTHON) -m scripts.versions $* --short >build/$@.log 2>&1 || { cat build/$@.log; exit 1; }
-	@echo "$*: $$(tail -n 1 build/$@.log)"
+test-newest-python: deps ## run the quick tests with the newest Python
+	@$(PYTHON) -m scripts.pythons $(NEWEST_PYTHON) -m scripts.environment $(NEWEST_VENV) $(PINS) dev
+	$(NEWEST_VENV)/bin/python -m pytest -q $(PARALLEL) $(QUICK)
+	$(NEWEST_VENV)/bin/python -m pytest -q $(PYTHON_TESTS)
 
 # As in CI, a test whose program is missing fails.
 test-all: export CI = true
@@ -190,16 +195,11 @@ test-engines: setup deps-more ## run users' programs on each of ENGINES="postgre
 	done; \
 	$(PYTHON) -m scripts.engines $(GO_ON) $(RESULT)
 
-test-lowest: deps ## test the lowest packages that coord allows, and those of Amazon MWAA
-	$(PYTHON) -m scripts.versions lowest $(GO_ON) $(PYTHON) -m scripts.versions mwaa $(GO_ON) $(RESULT)
-
-test-pythons: deps ## run the quick tests with each supported Python
-	$(PYTHON) -m scripts.versions pythons
-
-test-airflows: deps-more ## test older releases of Airflow, and its CeleryExecutor
-	$(PYTHON) -m scripts.versions airflow $(GO_ON) \
-	$(PYTHON) -m scripts.versions airflow-previous $(GO_ON) \
-	$(PYTHON) -m scripts.versions airflow-celery $(GO_ON) $(RESULT)
+test-airflow-celery: deps-more ## test Airflow with the CeleryExecutor, Redis and PostgreSQL, also with two schedulers; 15 minutes
+	@$(PYTHON) -m scripts.pythons $(AIRFLOW_PYTHON) -m scripts.environment build/airflow-celery constraints/airflow-celery.txt \
+	  airflow,dev --requirement constraints/airflow-celery.in
+	build/airflow-celery/bin/python -m pytest -q -m slow --capture=no \
+	  tests/coord_airflow/deployment/test_celery_executor.py tests/coord_airflow/deployment/test_high_availability.py
 
 test-deploy: setup-more ## test the Helm chart on Kubernetes' API server, and the container image; needs root
 	$(PYTHON) -m scripts.deps image

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from coord_core.errors import *  # noqa: F403 -- at once, because a program may only catch errors
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 
 class _AtExit:

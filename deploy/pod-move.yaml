@@ -17,7 +17,7 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: move
-      image: registry.example.com/coord:0.9.0
+      image: registry.example.com/coord:0.10.0
       command: [sh, -c, coord recover --from /var/lib/coord/data --to "`cat /etc/coord/engine/url`"]
       resources: # as in your values: a namespace with a quota needs them
         requests: { cpu: 500m, memory: 512Mi }

@@ -16,7 +16,7 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: recover
-      image: registry.example.com/coord:0.9.0
+      image: registry.example.com/coord:0.10.0
       workingDir: /var/lib/coord
       command: [sh, -c, coord recover --from data --to new && mv data lost && mv new data]
       resources: # as in your values: a namespace with a quota needs them

@@ -1,4 +1,4 @@
-"""Creates a virtual environment with this project and fixed versions of all packages: `FOLDER PINS EXTRAS`.
+"""Creates a virtual environment with this project and fixed versions of all packages: `FOLDER PINS EXTRAS [PIP_ARGUMENT...]`.
 
 `install` does nothing if the environment is newer than the project's dependencies.  This module needs only Python's own library,
 so it runs before there is an environment.
@@ -16,8 +16,9 @@ PROJECT = ROOT / "pyproject.toml"
 _BUILDERS = ("hatchling", "editables")
 
 
-def create(folder: Path, python: str = sys.executable) -> tuple[list[str], list[str]]:
+def create(folder: Path) -> tuple[list[str], list[str]]:
     """Create an empty environment.  Return the commands by which pip and uv install packages into it."""
+    python = sys.executable
     # `venv` would keep the link to the folder's former Python.  Only a folder that `venv` has made is deleted.
     former = shutil.which(folder / "bin" / "python") if (folder / "pyvenv.cfg").exists() else None
     if former and subprocess.check_output([former, "-V"]) != subprocess.check_output([python, "-V"]):
@@ -30,18 +31,17 @@ def create(folder: Path, python: str = sys.executable) -> tuple[list[str], list[
     return pip, [str(folder / "bin" / "uv"), "pip", "install", "--quiet", "--python", own]
 
 
-def install(folder: Path, pins: Path, extras: str, packages: Sequence[str] = (), python: str = sys.executable) -> None:
+def install(folder: Path, pins: Path, extras: str, packages: Sequence[str] = ()) -> None:
     """Install the project with `extras`, and `packages`, in the versions that `pins` names."""
     stamp = folder / ".installed"
     changed_s = max(source.stat().st_mtime for source in (PROJECT, pins, ROOT / ".python-version"))
     if stamp.exists() and stamp.stat().st_mtime > changed_s:
         return
-    pip, uv = create(folder, python)
+    pip, uv = create(folder)
 
     def install_with(tool: Sequence[str]) -> bool:
         limits = ["--constraint", str(pins)]
-        project = f"{ROOT}[{extras}]" if extras else str(ROOT)
-        steps = ([*limits, *_BUILDERS, *packages], [*limits, "--no-build-isolation", "--editable", project])
+        steps = ([*limits, *_BUILDERS, *packages], [*limits, "--no-build-isolation", "--editable", f"{ROOT}[{extras}]"])
         return all(subprocess.run([*tool, *step], check=False).returncode == 0 for step in steps)
 
     # uv takes seconds for this, and pip a minute.  pip is the fallback if uv cannot be installed, or cannot reach the packages.
@@ -68,6 +68,4 @@ def install_from_conda_forge(folder: Path, *packages: str) -> None:
 
 
 if __name__ == "__main__":
-    if sys.version_info < (3, 11):  # noqa: UP036 - the system's Python may be older
-        sys.exit("coord needs Python 3.11 or newer: set PYTHON=python3.12, for example")
-    install(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3])
+    install(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], sys.argv[4:])

@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 #: Stands in for `make`: prints its target, and fails if that is $FAILING, or if tests could be skipped for a missing program.
 STUB = '#!/bin/sh\necho "ran: $1"\n[ "$1" != "$FAILING" ] && [ -n "$CI" ]\n'
-STEPS = ["test", "test-commit", "test-more", "test-versions"]
+STEPS = ["test", "test-commit", "test-more", "test-newest-python"]
 
 
 def run_ci(folder: Path, minute: int = 0, failing: str = "") -> tuple[int, list[str], list[tuple[str, str]]]:
@@ -37,7 +38,7 @@ def test_failed_step_ends_ci_and_is_named_last(tmp_path: Path, failing: str):
 
 def commands_of(target: str) -> list[list[str]]:
     """Return the commands that make would run for a target in a new clone."""
-    environment = {"PATH": os.environ["PATH"]}  # without the variables of a make that runs this test
+    environment = {"PATH": os.environ["PATH"], "PYTHON": sys.executable}  # without the variables of a make that runs this test
     command = ["make", "--dry-run", "--always-make", "--no-print-directory", target]
     printed = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
     return [shlex.split(line) for line in printed.splitlines()]
@@ -59,6 +60,18 @@ def test_each_quick_test_belongs_to_either_make_test_or_make_test_commit():
     assert [folder for folder in folders if not (ROOT / folder).is_dir()] == []
     options = [word for word in basic if word not in folders]
     assert others == options + [word for folder in folders for word in ("--ignore", folder)]
+
+
+@pytest.mark.needs("make")
+@pytest.mark.parametrize("target", ["demo", "test", "airflow-demo"])
+def test_make_names_the_python_that_it_needs(tmp_path: Path, target: str):
+    python = tmp_path / "python3"
+    python.write_text("#!/bin/sh\necho False\n")  # the answer of an older Python to the comparison of its version
+    python.chmod(0o755)
+    done = subprocess.run(["make", "--dry-run", f"PYTHON={python}", target], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert "coord needs Python 3.14 or newer" in done.stderr
+    assert f"make {target} PYTHON=python3.14" in done.stderr
 
 
 def test_nightly_workflow_and_contributing_guide_have_every_part_of_test_all():

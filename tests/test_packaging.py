@@ -14,7 +14,6 @@ from packaging.requirements import Requirement
 
 from scripts import blocking
 from scripts.upgrade import PINS
-from scripts.versions import has_provider, mwaa_pins
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -138,22 +137,16 @@ def test_every_dependency_is_pinned_in_the_constraints(pins: str, extras: list[s
     assert {re.split(r"[^\w.-]", each)[0] for each in wanted} <= pinned
 
 
-@pytest.mark.parametrize("release", mwaa_pins())
-def test_requirements_allow_the_pins_of_mwaa(release: str) -> None:
-    """MWAA installs packages only under these pins.  `python3 -m scripts.versions mwaa` tests that coord works with them."""
+def test_each_minimum_is_the_minor_release_that_the_tests_use():
+    """No test runs with a lower one."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    pins = mwaa_pins()[release]
-    extras = ["console", "redis", "tls"]
-    if has_provider(release):
-        extras.append("airflow")
-    if not pins["sqlalchemy"].startswith("1."):
-        extras += ["mysql", "postgresql"]
-    wanted = [*project["dependencies"], *(each for extra in extras for each in project["optional-dependencies"][extra])]
-    requirements = list(map(Requirement, wanted))
-    assert {each.name for each in requirements} <= set(tomllib.loads((ROOT / "constraints/mwaa.toml").read_text()))
-    assert [
-        f"{each}, not {pins[each.name]}" for each in requirements if each.name in pins and pins[each.name] not in each.specifier
-    ] == []
+    lines = (ROOT / "constraints/airflow.txt").read_text() + (ROOT / "constraints/dev.txt").read_text()
+    pins = dict(re.findall(r"(?m)^([\w.-]+)==(\d+\.\d+)", lines))
+    for line in itertools.chain(project["dependencies"], *project["optional-dependencies"].values()):
+        requirement = Requirement(line)
+        for each in requirement.specifier:
+            if each.operator == ">=":
+                assert each.version == pins[requirement.name], line
 
 
 @pytest.mark.parametrize("name", [name for name, sources in PINS.items() if "pyproject.toml" in sources])

@@ -22,9 +22,7 @@ jobs:
           - test-slow-airflow
           - test-search
           - test-engines
-          - test-lowest
-          - test-pythons
-          - test-airflows
+          - test-airflow-celery
           - test-deploy
           - test-machines
           - test-model
