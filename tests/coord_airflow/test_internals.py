@@ -174,12 +174,12 @@ def test_added_tasks_inherit_only_what_they_need_to_run():
         load = BaseOperator(task_id="load")
     leader_only("/leader")(dag)
     sensor = dag.get_task(TASK_ID)
-    for added in (*section.locks, *section.unlocks, sensor):
+    for added in (*section._locks, *section._unlocks, sensor):
         assert {name: getattr(added, name) for name in needed} == needed
         assert (added.pool, added.outlets, added.on_success_callback, added.email) == ("default_pool", [], [], None)
         assert (added.do_xcom_push, added._pre_execute_hook, added.retries != 9) == (True, None, True)
-    assert (section.locks[0].coord_conn_id, section.locks[0].hold, sensor.coord_conn_id) == ("other", 77, "coord_default")
-    assert section.locks[0].params["table"] == "orders"
+    assert (section._locks[0].coord_conn_id, section._locks[0].hold, sensor.coord_conn_id) == ("other", 77, "coord_default")
+    assert section._locks[0].params["table"] == "orders"
     assert (load.pool, load._pre_execute_hook, dag.default_args.keys()) == ("one", print, defaults.keys())
 
 
@@ -208,4 +208,4 @@ def test_permits_need_a_limit():
             locked_section("/loads", permits=2)
         with locked_section("/loads", limit=3, permits=2) as section:
             BaseOperator(task_id="load")
-    assert section.locks[0].permits == 2
+    assert section._locks[0].permits == 2

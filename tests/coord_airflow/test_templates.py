@@ -46,7 +46,7 @@ KINDS: list[tuple[Any, dict[str, Any]]] = [
 
 def fields() -> Iterator[Any]:
     for kind, needed in KINDS:
-        for field in (*kind.template_fields, *(["order"] if hasattr(kind, "rank") else [])):
+        for field in (*kind.template_fields, *(["order"] if hasattr(kind, "_rank") else [])):
             yield pytest.param(kind, needed, field, id=f"{kind.__name__}.{field}")
 
 

@@ -78,7 +78,7 @@ class Query(BaseTrigger):
 def take_lock(session: TaskSession = TASK, **options: Any) -> dict[str, Any]:
     """Take the lock `/orders` as a worker does, and return the task's output."""
     with CoordHook().open(label=session.label, detached=session.detached()) as client:
-        taken = LockSensor(task_id="t", lock="/orders", **options).take(client, session, 0)
+        taken = LockSensor(task_id="t", lock="/orders", **options)._take(client, session, 0)
     assert taken is not None
     return taken
 

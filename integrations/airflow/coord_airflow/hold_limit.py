@@ -13,7 +13,6 @@ from airflow.sdk import BaseOperator
 from coord_airflow.compat import AirflowRescheduleException
 from coord_airflow.internals import listen
 from coord_airflow.session import QUARANTINE_S
-from coord_core.aliases import released_names
 
 if TYPE_CHECKING:
     from airflow.sdk import Context
@@ -32,7 +31,6 @@ _POLL_INTERVAL_S = 1.0
 START_AGAIN_AFTER_S = 15.0
 
 
-@released_names("hold_s is_dag_test outlast_cleared_tasks require_unpaused_dag times_out")
 class HoldLimit(BaseOperator):
     """An operator whose DAG run keeps a lock for `hold` seconds at most, and not longer than `ttl` seconds after its timeout."""
 

@@ -22,7 +22,6 @@ from coord_airflow.runs.lease import end_leases
 from coord_airflow.runs.shape import Section, sections
 from coord_airflow.runs.states import States, states_beside
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, duration, is_foreign
-from coord_core.aliases import released_names
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superseded
 
 if TYPE_CHECKING:
@@ -36,7 +35,6 @@ _RETRY_DELAY_S = 1.0
 _EXIT_GRACE_S = 5.0
 
 
-@released_names("end end_section releases")
 class SectionEnd(BaseOperator):
     """Ends a section.  `quarantine`: seconds for which the next holder waits if a task before this one may still be running."""
 

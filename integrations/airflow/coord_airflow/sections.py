@@ -18,7 +18,6 @@ from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperato
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator
 from coord_airflow.runs.shape import can_skip_others, can_skip_teardowns, takes
 from coord_airflow.session import QUARANTINE_S, Seconds
-from coord_core.aliases import released_names
 from coord_core.errors import InvalidRequest
 
 __all__ = ["LockedSection", "locked_section"]
@@ -55,7 +54,6 @@ def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = 
     return LockedSection(paths, limit, quarantine, options)
 
 
-@released_names("locks unlocks")
 class LockedSection(lookup("DependencyMixin")):  # type: ignore[misc]
     """The result of `with locked_section(...) as section`.  It can be chained like a task group: `a >> section >> b`."""
 

@@ -69,7 +69,7 @@ def test_waiting_task_frees_its_worker_slot_and_keeps_its_queue_position(
 def test_lock_task_has_the_absolute_weight_rule():
     with DAG("d", schedule=None), locked_section("/orders") as section:
         BaseOperator(task_id="load")
-    assert "absolute" in repr(section.locks[0].weight_rule).lower()
+    assert "absolute" in repr(section._locks[0].weight_rule).lower()
 
 
 @pytest.mark.more
@@ -105,7 +105,7 @@ def test_lock_release_waits_for_the_teardown_of_a_task_group(client: coord_core.
 def test_release_reads_all_task_states_with_one_request(client: coord_core.Client):
     with DAG("large", schedule=None) as dag, locked_section("/orders") as section:
         names = [BaseOperator(task_id=f"load_{number}").task_id for number in range(300)]
-    [unlock], asked = section.unlocks, []
+    [unlock], asked = section._unlocks, []
     unlock.held = LockSensor(task_id="lock", lock="/orders").execute(task_context())
 
     def get_task_states(**which: Any) -> Any:
@@ -130,7 +130,7 @@ def test_run_that_is_blocked_by_depends_on_past_does_not_request_the_lock(
     states = {"r": {"load": None}, "monday": {"load": state}}
     context = task_context(get_previous_dagrun=lambda: monday, get_task_states=lambda **_: states)
     context |= {"dag": dag, "dag_run": SimpleNamespace(run_type="scheduled")}
-    assert bool(blocked_by_past(context, sections(section.locks[0].dag)[0], certainly=True)) is is_blocked
+    assert bool(blocked_by_past(context, sections(section._locks[0].dag)[0], certainly=True)) is is_blocked
 
 
 @pytest.mark.more
@@ -139,7 +139,7 @@ def test_run_with_catchup_ignores_manual_runs_for_depends_on_past(client: coord_
 
     @task
     def probe(**context: Any) -> None:
-        blocked.append(blocked_by_past(context, sections(section.locks[0].dag)[0], certainly=True))
+        blocked.append(blocked_by_past(context, sections(section._locks[0].dag)[0], certainly=True))
         raise AirflowSkipException
 
     with DAG("caught_up", schedule="@daily", start_date=datetime(2026, 1, 1, tzinfo=UTC), catchup=True) as dag:
@@ -284,6 +284,6 @@ def test_waiting_task_frees_its_worker_slot_if_the_lock_holder_is_idle(
     with DAG("mixed", schedule=None) as dag:
         with locked_section("/orders") as section:
             task(lambda: steps.append("load"), task_id="load")() >> task(lambda: steps.append("check"), task_id="check")()
-        section.locks[0] >> task(locked("/orders", timeout=240)(lambda: steps.append("alone")), task_id="alone")()
+        section._locks[0] >> task(locked("/orders", timeout=240)(lambda: steps.append("alone")), task_id="alone")()
     assert set(run(dag).states.values()) == {"success"}
     assert steps == ["load", "check", "alone"]

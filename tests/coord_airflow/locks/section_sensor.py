@@ -27,5 +27,5 @@ def sensor_before(state: str | None = "running", rule: str = "all_success", kind
     context = task_context(get_task_states=lambda **_: {"r": {"t": "running", "load_0": state}}, xcom_pull=lambda *_, **__: None)
     context |= {"dag": dag, "dag_run": task_context(start_date=None)["ti"]}
     sensor.pre_execute(context)
-    sensor.is_guarded = True
+    sensor._is_guarded = True
     return sensor, context

@@ -14,5 +14,5 @@ def test_task_of_a_paused_dag_does_not_start_again_at_once():
     operator._scheduled = SimpleNamespace(dag_id="nightly", get_dag=lambda _: SimpleNamespace(is_paused=True))
     earliest = datetime.now(UTC) + timedelta(seconds=10)
     with pytest.raises(AirflowRescheduleException) as raised:
-        operator.require_unpaused_dag()
+        operator._require_unpaused_dag()
     assert raised.value.reschedule_date >= earliest

@@ -40,11 +40,11 @@ def test_tasks_keep_their_ids_and_all_belong_to_the_section():
     dag.validate()
     dag.resolve_template_files()  # Airflow also calls this after it has read a DAG file.
     assert load.task_id == "outer.inner.load"
-    assert [(lock.task_id, lock.lock) for lock in section.locks] == [("outer.lock", "/a"), ("outer.lock__1", "/b")]
+    assert [(lock.task_id, lock.lock) for lock in section._locks] == [("outer.lock", "/a"), ("outer.lock__1", "/b")]
     assert [len(sections_of(each)) for each in (before, create, load, drop, alone, after)] == [0, 2, 2, 2, 2, 0]
     assert after.upstream_task_ids == {load.task_id, alone.task_id}
     assert before.downstream_task_ids == {"outer.lock", create.task_id, alone.task_id}
-    assert section.unlocks[0].upstream_task_ids == {"outer.lock", drop.task_id, alone.task_id}
+    assert section._unlocks[0].upstream_task_ids == {"outer.lock", drop.task_id, alone.task_id}
 
 
 @pytest.mark.more
@@ -90,7 +90,7 @@ def test_lock_task_is_placed_downstream_of_a_leader_sensor(place: str):
             LeaderSensor(task_id="turn", election="/leader") >> between >> section
     dag.validate()
     dag.resolve_template_files()
-    assert section.locks[0].upstream_task_ids == {"turn"}
+    assert section._locks[0].upstream_task_ids == {"turn"}
 
 
 @pytest.mark.parametrize("is_inside", [True, False])
@@ -108,7 +108,7 @@ def test_lock_ignores_the_default_arguments_for_sensors():
     dag = DAG("d", schedule=None, default_args={"soft_fail": True, "timeout": 3, "mode": "reschedule"})
     with dag, locked_section("/orders") as plain, locked_section("/returns", timeout=5, soft_fail=True) as chosen:
         BaseOperator(task_id="load")
-    assert [(lock.timeout, lock.soft_fail, lock.mode) for lock in plain.locks + chosen.locks] == [
+    assert [(lock.timeout, lock.soft_fail, lock.mode) for lock in plain._locks + chosen._locks] == [
         (7 * 86_400, False, "poke"),
         (5, True, "poke"),
     ]

@@ -94,11 +94,11 @@ def test_the_order_can_be_a_number_or_a_date(order: Any, rank: str | None):
         dag.add_task(sensor)
     context: Any = {**task_context(), "dag": dag, "dag_run": type("Run", (), {"start_date": None})}
     sensor.pre_execute(context)
-    assert sensor.rank == rank
+    assert sensor._rank == rank
 
 
 def test_unsortable_order_fails_the_task(client: coord_core.Client):
     sensor = LockSensor(task_id="lock", lock="/orders")
-    sensor.rank = "first"
+    sensor._rank = "first"
     with pytest.raises(coord_core.InvalidRequest, match="order must be a number, a date or a time, not 'first'"):
         sensor.execute(task_context())

@@ -38,7 +38,7 @@ def deploy(dag: DAG, **paths: str) -> None:
     """Give the lock tasks other paths, as a deploy does that adds or removes a section above them."""
     for name, path in paths.items():
         taker = dag.get_task(name)
-        setattr(taker, taker.takes, path)
+        setattr(taker, taker._takes, path)
 
 
 def step(name: str, action: Callable[..., Any] = lambda: None, *arguments: Any, **options: Any) -> Any:
@@ -73,8 +73,8 @@ def test_sections_that_swap_their_positions_keep_and_release_their_own_locks(cli
             one = step("one", lambda held: seen.append((held.get("lock") or held["semaphore"], [held["token"]])), first.held)
         with locked_section("/b", **kind, **BRIEFLY) as second:
             two = step("two")
-        [*first.locks, *second.locks] >> step("deploy", swap) >> [one, two]
-        first.locks[0]._on_parsed = second.locks[0]._on_parsed = None
+        [*first._locks, *second._locks] >> step("deploy", swap) >> [one, two]
+        first._locks[0]._on_parsed = second._locks[0]._on_parsed = None
     assert set(run(dag).states.values()) == {"success"}
     assert seen == [("/b", before["/b"])]
     assert tokens(client, "/a", kind) == tokens(client, "/b", kind) == []
@@ -96,7 +96,7 @@ def test_inner_section_uses_the_lock_of_the_outer_one_and_does_not_release_it(cl
     with DAG("nested", schedule=None) as dag, locked_section("/orders", **BRIEFLY):
         with locked_section("/{{ 'orders' }}", **BRIEFLY) as inner:
             step("inside", lambda held: seen.append([held["token"]]), inner.held)
-        inner.unlocks >> step("after", lambda: seen.append(tokens(client, "/orders", {})))
+        inner._unlocks >> step("after", lambda: seen.append(tokens(client, "/orders", {})))
     assert set(run(dag).states.values()) == {"success"}
     assert seen[0] == seen[1]
     assert not client.lock("/orders").locked()

@@ -37,7 +37,7 @@ def turn_of(client: coord_core.Client, context: Any) -> coord_core.DistributedLo
 
 def take_as_later_task(context: Any) -> dict[str, Any] | None:
     lock = lock_of(context, "load")
-    return lock.sensor.obtain(lock.session(), None, Wait(context, lock=lock, is_taker=False))
+    return lock.sensor._obtain(lock.session(), None, Wait(context, lock=lock, is_taker=False))
 
 
 async def test_trigger_stops_waiting_for_the_lock_when_its_session_has_ended(client: coord_core.Client):

@@ -18,7 +18,6 @@ from coord_airflow.compat import AirflowException, AirflowSkipException, BaseHoo
 from coord_airflow.holding import held_by_another, locks_of_task
 from coord_airflow.hooks.connection import parse_connection, url_of
 from coord_airflow.session import Seconds, duration, label_of, one_of
-from coord_core.aliases import released_names
 from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, RetryableError, TimedOut
 from coord_core.text import escaped
 
@@ -35,7 +34,6 @@ _TEST_TIMEOUT_S = 5.0
 _RETRY_DELAY_S = 1.0
 
 
-@released_names("aurl url")
 class CoordHook(BaseHook):
     """Calls the cluster of an Airflow connection from within a task.
 

@@ -11,7 +11,6 @@ from coord_airflow.runs.lease import is_usable
 from coord_airflow.runs.states import is_working
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, duration, output
 from coord_airflow.templates import template
-from coord_core.aliases import released_names
 from coord_core.errors import RetryableError
 
 if TYPE_CHECKING:
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
     from coord_airflow.triggers.keeper import KeeperTrigger
 
 
-@released_names("keepers kind trigger")
 class KeeperOperator(HoldLimit):
     """Renews a lock or permits.  `held`: the output of the task that took them, which has `_kind` as a key."""
 

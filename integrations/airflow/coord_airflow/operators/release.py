@@ -16,7 +16,6 @@ from coord_airflow.runs.states import ENDED, States
 from coord_airflow.section_end import SectionEnd
 from coord_airflow.session import QUARANTINE_S, Seconds, output
 from coord_airflow.templates import template
-from coord_core.aliases import released_names
 from coord_core.errors import LockLost
 
 if TYPE_CHECKING:
@@ -28,7 +27,6 @@ if TYPE_CHECKING:
 _POLL_INTERVAL_S = 3.0
 
 
-@released_names("kind release")
 class ReleaseOperator(SectionEnd):
     """Releases a lock or permits.  `held`: the output of the task that took them, which has `_kind` as a key."""
 

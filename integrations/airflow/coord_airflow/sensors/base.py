@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NoReturn
 from airflow.sdk import BaseSensorOperator
 
 from coord_airflow.compat import AirflowSensorTimeout, AirflowSkipException
-from coord_core.aliases import released_names
 
 if TYPE_CHECKING:
     from airflow.triggers.base import BaseTrigger
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
 _GRACE_S = 60.0
 
 
-@released_names("interruptible")
 class Interruptible(BaseSensorOperator):
     """A sensor that cleans up when its task is killed: see `_interruptible`."""
 

@@ -36,7 +36,6 @@ from coord_airflow.runs.states import blocked_by_past
 from coord_airflow.sensors.base import Interruptible, defer_until, timed_out
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, duration, one_of
 from coord_airflow.templates import template
-from coord_core.aliases import released_names
 from coord_core.errors import CoordError, InvalidRequest, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log, escaped
 
@@ -87,7 +86,6 @@ class _ExceptionCarrier(BaseException):
     """Carries an exception through Airflow's sensor, which would turn it into a skip with `soft_fail` or `never_fail`."""
 
 
-@released_names("busy handle is_guarded obtain on_parsed rank take takes trigger wanted will_defer wraps", next_trigger="_trigger")
 class HoldingSensor(HoldLimit, Interruptible):
     """Takes the lock or permits that `_handle` returns.
 

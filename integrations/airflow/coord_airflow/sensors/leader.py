@@ -43,7 +43,6 @@ from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, de
 from coord_airflow.standby import STARTED, event_marker_paths, marker_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
 from coord_airflow.watchers import has_event_of_elected_watcher
-from coord_core.aliases import released_names
 from coord_core.errors import CoordError, InvalidRequest, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escaped
 
@@ -57,7 +56,6 @@ _CLAIM_TTL_S_MIN = 3600
 _QUARANTINE_POLL_S = 0.5
 
 
-@released_names("takes")
 class LeaderSensor(HoldLimit, Interruptible):
     """Lets a DAG run continue only in the Airflow deployment that leads an election.
 
