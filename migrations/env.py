@@ -5,7 +5,7 @@ nothing here opens a database or commits.
 """
 
 from alembic import context
-from sqlalchemy.engine import Connection
+from sqlalchemy import Connection
 
 from coord_core.storage.sqlite.tables import metadata
 

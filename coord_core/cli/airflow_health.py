@@ -75,7 +75,6 @@ class SchedulerHealth:
         if self._url is None:
             return ""
         try:
-            # Not `wait_for`: in Python 3.11, it ignores a cancellation that arrives together with the result.
             async with asyncio.timeout(_TIMEOUT_S):
                 is_healthy = await asyncio.to_thread(_is_healthy, self._url)
         except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:

@@ -2,12 +2,11 @@
 
 import click
 
-from coord_core.cli.compat import ParamType
 from coord_core.text import parse_duration as parse_duration
 from coord_core.text import show_duration as show_duration  # re-exported for commands, which also parse durations
 
 
-class Duration(ParamType[float]):
+class Duration(click.ParamType[float]):
     """A duration as an option or argument; its value is in seconds."""
 
     name = "duration"

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coord_core.cli.compat import NO_ARGUMENTS
 from coord_core.cli.durations import DURATION
 from coord_core.cli.exits import CommandFailed, Exit, exit_of, hint_of
 from coord_core.cli.output import FORMATS, OUTPUT_HELP
@@ -63,8 +62,6 @@ _LISTED_MAX = 12
 #: How similar a command's name must be to a mistyped name to be suggested.  With this value, `ls` is suggested for `sl` and for
 #: `list`.
 _SIMILARITY_MIN = 0.5
-#: Before click 8.4, this error has no class of its own.
-_NO_SUCH_COMMAND = re.compile(r"No such command ['\"](.*)['\"]\.")
 
 #: Patterns in click's error messages, and plainer replacements.
 _MESSAGE_REWRITES = (
@@ -222,7 +219,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         result = coord.main(arguments, prog_name="coord", standalone_mode=False)
         return result if isinstance(result, int) else Exit.OK
-    except NO_ARGUMENTS as error:
+    except click.exceptions.NoArgsIsHelpError as error:
         error.show()  # `coord` without arguments prints the full help, not a one-line error
         return Exit.USAGE
     except click.UsageError as error:
@@ -292,7 +289,7 @@ def _asks_for_traceback(arguments: Sequence[str]) -> bool:
 def _explain_usage(error: click.UsageError, root: click.Command) -> str:
     """Return one line.  `root`: the command whose options come before all others."""
     place = error.ctx.command_path if error.ctx is not None else "coord"
-    message = error.message if _NO_SUCH_COMMAND.fullmatch(error.message) else error.format_message()
+    message = error.message if isinstance(error, click.NoSuchCommand) else error.format_message()
     message = " ".join(message.split()).rstrip(".")  # click lists choices on several lines
     for theirs, ours in (*_MESSAGE_REWRITES, *_SECRET_MASKS):
         message = theirs.sub(ours, message)
@@ -303,8 +300,8 @@ def _usage_hint(error: click.UsageError, root: click.Command) -> str:
     if error.ctx is None:
         return ""
     match error:
-        case _ if unknown := _NO_SUCH_COMMAND.fullmatch(error.message):
-            return _suggest_commands(unknown[1], error.ctx)
+        case click.NoSuchCommand():
+            return _suggest_commands(error.command_name, error.ctx)
         case click.NoSuchOption():
             return _misplaced_option_hint(error.option_name, error.ctx, root)
         case click.MissingParameter() if error.param is not None and error.param.name == "command":

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coord_core.cli.compat import ParamType
 from coord_core.cli.durations import parse_duration
 from coord_core.cli.exits import CommandFailed
 from coord_core.cli.settings import Settings
@@ -24,7 +23,7 @@ COMPLETE_SECONDS_MAX = 0.4
 COMPLETIONS_MAX = 100
 
 
-class ResourceName(ParamType[str]):
+class ResourceName(click.ParamType[str]):
     """A path such as /jobs/nightly, or a prefix of paths.  The first `/` is optional.
 
     The shell completes it if the cluster answers quickly.
@@ -85,7 +84,7 @@ LOT = ResourceName("parking")
 TOPIC = ResourceName("topic")
 
 
-class TopicPosition(ParamType["From"]):
+class TopicPosition(click.ParamType["From"]):
     """A position in a topic: an offset, `earliest`, `latest`, a time (ISO 8601), or an age (`2h`: two hours ago)."""
 
     name = "place"

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import click
 
 from coord_core.access import ROLES, covering
-from coord_core.cli.compat import ParamType
 from coord_core.cli.durations import parse_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import write_json
@@ -34,7 +33,7 @@ COLUMNS: Final[Mapping[str, Callable[[Any], object]]] = {
 }
 
 
-class _Expiry(ParamType["datetime | str"]):
+class _Expiry(click.ParamType["datetime | str"]):
     """The end of a duration that starts now, a date in UTC, or `never`."""
 
     name = "expiry"

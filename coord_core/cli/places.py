@@ -6,14 +6,13 @@ from pathlib import Path
 
 import click
 
-from coord_core.cli.compat import ParamType
 from coord_core.errors import InvalidConfig
 
 #: Maximum size of an `engine_file`, which has one URL.  A backup is larger.
 _URL_BYTES_MAX = 4096
 
 
-class _PathOrUrl(ParamType["Path | str"]):
+class _PathOrUrl(click.ParamType["Path | str"]):
     name = "path or url"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Path | str:

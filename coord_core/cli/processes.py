@@ -35,9 +35,7 @@ _POLL_INTERVAL_S = 0.2
 class ForkedProcess:
     """A child of this process: whether it has stopped or ended, and how.
 
-    Its number belongs to it until `reap`, so signals to its group reach no other process. Python has `os.waitid` for that, on macOS
-    since 3.13. Without it, the child is reaped as soon as this process notices its end. The kernel gives the number to another
-    process only when no process is left in the group.
+    Its number belongs to it until `reap`, so signals to its group reach no other process.
     """
 
     def __init__(self, pid: int) -> None:
@@ -49,25 +47,16 @@ class ForkedProcess:
         """Return the signal that has stopped it since the last call; None: it was not stopped."""
         if self.wait_status is not None:
             return None
-        if hasattr(os, "waitid"):
-            try:
-                seen = os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOHANG)
-            except ChildProcessError:  # the process has exited
-                return None
-            return None if seen is None else seen.si_status
-        pid, status = os.waitpid(self.pid, os.WNOHANG | os.WUNTRACED)
-        if pid and os.WIFSTOPPED(status):
-            return os.WSTOPSIG(status)
-        self.wait_status = status if pid else None
-        return None
+        try:
+            seen = os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOHANG)
+        except ChildProcessError:  # the process has exited
+            return None
+        return None if seen is None else seen.si_status
 
     def has_ended(self) -> bool:
-        if self.wait_status is None and hasattr(os, "waitid"):
-            return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-        if self.wait_status is None:
-            pid, status = os.waitpid(self.pid, os.WNOHANG)
-            self.wait_status = status if pid else None
-        return self.wait_status is not None
+        if self.wait_status is not None:
+            return True
+        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
     def reap(self) -> int:
         """Wait until it has ended, and return its wait status."""

@@ -37,11 +37,11 @@ def certificate_error(config: "ServerConfig") -> str:
 
 
 def strict_verification_error(config: "ServerConfig") -> str:
-    """Return why only clients with Python 3.13 or newer will refuse a certificate that `certificate_error` has found right.
+    """Return why only clients will refuse a certificate that `certificate_error` has found right.
 
-    `ssl.create_default_context` sets these flags there, so certificates must follow RFC 5280.  Nodes do not check this.
+    `ssl.create_default_context` sets these flags, so certificates must follow RFC 5280.  Nodes do not check this.
     """
-    return _verification_error(config, ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN, "clients with Python 3.13 or newer")
+    return _verification_error(config, ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN, "clients")
 
 
 def authority_warning(config: "ServerConfig") -> str:

@@ -1,6 +1,6 @@
 """Makes X.509 certificates, for `coord tls` and for the processes that make their own.
 
-The certificates have the key identifiers and key usages that the strict checks of newer versions of Python and OpenSSL require
+The certificates have the key identifiers and key usages that the strict checks of Python and OpenSSL require
 (RFC 5280, sections 4.2.1.1 to 4.2.1.12).
 """
 

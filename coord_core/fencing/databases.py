@@ -8,17 +8,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 import sqlalchemy as sa
-from sqlalchemy.engine import Dialect
 from sqlalchemy.orm import Session
 
 from coord_core.errors import InvalidRequest
-
-if not hasattr(Dialect, "detect_autocommit_setting"):
-    raise ImportError(
-        f"SqlFences and FencedColumn need SQLAlchemy 2.0.43 or newer, and this environment has {sa.__version__}. If you cannot"
-        " install a newer one, compare the tokens in your own SQL"
-    )
-
 
 #: MariaDB's error code, with `innodb_snapshot_isolation`, for a row that changed after this transaction's first read.
 _ER_CHECKREAD = 1020

@@ -23,7 +23,6 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
-from sqlalchemy.engine import Dialect
 
 from coord_core.errors import InvalidRequest
 from coord_core.fencing.tokens import TOKEN_MAX
@@ -42,7 +41,7 @@ _NON_TRANSACTIONAL_ENGINES = frozenset({"archive", "aria", "csv", "memory", "mrg
 
 #: Cache of the greatest fencing token that each column can store, by the dialect object, which is unique to a SQLAlchemy engine.
 #: It is global because programs may create a guard for each write.
-_COLUMN_LIMIT_CACHE: WeakKeyDictionary[Dialect, dict[Any, int]] = WeakKeyDictionary()
+_COLUMN_LIMIT_CACHE: WeakKeyDictionary[sa.Dialect, dict[Any, int]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)

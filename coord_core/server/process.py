@@ -87,7 +87,7 @@ async def _serve(config: ServerConfig, companion: Callable[[Server], Companion] 
     began = time.monotonic()
     if isinstance(loop, asyncio.BaseEventLoop):
         # asyncio's own loop leaves each closed connection in a cycle, which only a full collection finds.
-        logger.warning("uvloop 0.23 or newer is not installed: this node is slower, and pauses if it has many locks; update uvloop")
+        logger.warning("uvloop is not installed: this node is slower, and pauses if it has many locks; install uvloop")
     else:
         # Tune the garbage collector before the node runs, so that a collection of all imported objects does not pause it.
         gc_tuning.reduce_collections()

@@ -1,7 +1,6 @@
 """Compiles statements of SQLAlchemy Core to the SQL text of a database, for the driver's own cursor."""
 
-from sqlalchemy.engine import Dialect
-from sqlalchemy.sql import ClauseElement
+from sqlalchemy import ClauseElement, Dialect
 
 
 class Compiler:

@@ -6,8 +6,7 @@
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from sqlalchemy import Table, bindparam, delete, func, insert, literal_column, select
-from sqlalchemy.sql import ColumnElement
+from sqlalchemy import ColumnElement, Table, bindparam, delete, func, insert, literal_column, select
 
 from coord_core.protocol.topics import TopicRecord
 from coord_core.storage.compiler import Compiler

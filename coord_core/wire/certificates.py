@@ -9,7 +9,7 @@ _EXPIRED = 10
 _INVALID_PURPOSE = 26
 _HOSTNAME_MISMATCH = 62
 _IP_ADDRESS_MISMATCH = 64
-#: Errors that OpenSSL reports only with X509_V_FLAG_X509_STRICT, which Python sets from 3.13 on.
+#: Errors that OpenSSL reports only with X509_V_FLAG_X509_STRICT, which `ssl.create_default_context` sets.
 _STRICT_MODE_ERRORS = frozenset(range(80, 95))
 
 
@@ -35,5 +35,5 @@ def explain_verify_error(error: ssl.SSLCertVerificationError, authority: str) ->
         return f"{reason}; the certificate must name the host or address that is used to connect to that node{kind}"
     if error.verify_code in _STRICT_MODE_ERRORS:
         advice = "make new ones, also for the authority; those of `coord tls` follow it"
-        return f"{reason}; Python 3.13 and newer require certificates that follow RFC 5280: {advice}"
+        return f"{reason}; Python requires certificates that follow RFC 5280: {advice}"
     return reason

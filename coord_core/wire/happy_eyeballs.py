@@ -13,8 +13,6 @@ from typing import Any
 
 from aiohappyeyeballs import start_connection
 
-from coord_core.system.event_loop import has_old_uvloop
-
 #: Delay before the next address is tried in parallel.  RFC 8305 recommends 100 ms to 2 s.  This is the lower end, because a client
 #: with a short lease has only 250 ms to connect.
 NEXT_ADDRESS_S = 0.1
@@ -38,18 +36,7 @@ async def connect_socket(host: str, port: int, *, connect_s: float | None = None
     # Start at a random address: the name may resolve to several nodes, and a node that hangs still accepts connections.
     first = random.randrange(len(addresses))
     async with asyncio.timeout(connect_s):
-        connected = await start_connection(addresses[first:] + addresses[:first], happy_eyeballs_delay=NEXT_ADDRESS_S)
-    # Work around a bug of old uvloop releases.  The async client runs on the application's event loop, so coord cannot avoid them.
-    if has_old_uvloop() and not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop):
-        connected = _LoopSocket(fileno=connected.detach())
-    return connected
-
-
-class _LoopSocket(socket.socket):
-    """A socket whose descriptor the loop owns.  An old uvloop may close it without the socket object knowing (`event_loop`)."""
-
-    def __del__(self) -> None:
-        self.detach()
+        return await start_connection(addresses[first:] + addresses[:first], happy_eyeballs_delay=NEXT_ADDRESS_S)
 
 
 async def look_up(host: str, port: int) -> list[Any]:

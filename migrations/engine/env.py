@@ -4,7 +4,7 @@ A node migrates the tables at its start (`coord_core.storage.engine.sql.schema`)
 """
 
 from alembic import context
-from sqlalchemy.engine import Connection
+from sqlalchemy import Connection
 
 from coord_core.storage.engine.sql.tables import Tables
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from coord_core.cli import processes
 from coord_core.cli.processes import ForkedProcess
 from tests.support.dev_cluster import COORD, TIMEOUT_S
 from tests.support.waiting import until
@@ -98,14 +97,6 @@ def test_celery_runs_a_singleton_task(url: str, tmp_path: Path) -> None:
 # --- children ---------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=[True, False], ids=["waitid", "waitpid"])
-def has_waitid(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run with and without `os.waitid`, which Python has on macOS since 3.13."""
-    if not request.param:
-        monkeypatch.delattr(processes.os, "waitid")
-
-
-@pytest.mark.usefixtures("has_waitid")
 def test_forked_process_reports_its_stop_and_exit() -> None:
     process = subprocess.Popen(["sh", "-c", "kill -STOP $$; exit 3"])
     child = ForkedProcess(process.pid)

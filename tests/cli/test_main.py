@@ -7,14 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-import click
 import pytest
 
 from coord_core import errors
 from coord_core.cli import main, target
 from coord_core.cli.commands.lock import lock
 from coord_core.cli.commands.server import KEYS, SECRETS
-from coord_core.cli.compat import NO_ARGUMENTS
 from coord_core.cli.exits import Exit, exit_of
 from coord_core.cli.main import coord, run
 from coord_core.config import OPTIONS
@@ -22,10 +20,8 @@ from tests.support.dev_cluster import COORD, closed_address
 
 #: Nobody listens here.
 NOBODY = f"coord://{closed_address()}"
-RECENT_CLICK = pytest.mark.skipif(not hasattr(click, "NoSuchCommand"), reason="click before 8.4 has other words")
 
 
-@pytest.mark.skipif(not NO_ARGUMENTS, reason="click 8.1 prints the help as it does for --help")
 def test_coord_without_arguments_shows_the_full_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([]) == Exit.USAGE
     assert "\nCommands:\n" in capsys.readouterr().err
@@ -68,7 +64,7 @@ def test_global_option_after_the_subcommand_gets_a_hint_on_its_position(capsys: 
         (["locks", "sl"], "Did you mean `coord locks ls`?"),
         (["sessions", "list"], "Did you mean `coord sessions ls`?"),
         (["locks", "delete"], "The commands are break, forget, ls, show, why."),
-        pytest.param(["locks", "ls", "--limt", "3"], "Did you mean '--limit'?", marks=RECENT_CLICK),
+        (["locks", "ls", "--limt", "3"], "Did you mean '--limit'?"),
         (["lock", "/a"], "`coord lock NAME -- COMMAND`"),
         (["bus", "serve", "/a", "upper", "--"], "`coord bus serve NAME ADDRESS -- COMMAND`"),
         (["lock", "--", "echo", "hello"], "NAME is missing before `--`: 'echo' is a program."),
@@ -77,11 +73,7 @@ def test_global_option_after_the_subcommand_gets_a_hint_on_its_position(capsys: 
         (["elect", "/a", "--", ""], "COMMAND is empty."),
         (["lock", "/a", ""], "COMMAND is empty."),
         (["lock", "/a", "date", "-n"], "before the command: `coord -n ... lock`, or after `--` if it belongs to COMMAND."),
-        pytest.param(
-            ["lock", "--wiat", "3s", "/a"],
-            "No such option '--wiat'. Did you mean one of: '--no-wait', '--wait'? ",
-            marks=RECENT_CLICK,
-        ),
+        (["lock", "--wiat", "3s", "/a"], "No such option '--wiat'. Did you mean one of: '--no-wait', '--wait'? "),
         (["sessions", "kill", "web"], "'web' is not a whole number."),
         (["dev", "--nodes", "0"], "0 is not from 1 to 9."),
         (["locks", "ls", "--limit", "0"], "0 is less than 1."),

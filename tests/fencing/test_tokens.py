@@ -1,15 +1,12 @@
 """Which values a guard accepts as a fencing token."""
 
-import runpy
 import subprocess
 import sys
 from dataclasses import dataclass
 
 import pytest
-from sqlalchemy.engine import Dialect
 
 from coord_core.errors import InvalidRequest, LeadershipLost, LimitExceeded, LockLost, LostError, StaleToken
-from coord_core.fencing import databases
 from coord_core.fencing.memory import MemoryFences
 from coord_core.fencing.tokens import TOKEN_MAX, Fencing, fencing_of
 
@@ -113,10 +110,3 @@ def test_the_redis_guard_is_importable_without_redis():
     code = "import sys; sys.modules['redis'] = None; from coord_core.fencing import RedisFences; print(RedisFences(None).key('/a'))"
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert run.stdout.strip() == "coord:fence:/a"
-
-
-def test_too_old_sqlalchemy_is_reported(monkeypatch: pytest.MonkeyPatch):
-    """coord installs with SQLAlchemy 1.4, because older releases of Airflow need that."""
-    monkeypatch.delattr(Dialect, "detect_autocommit_setting")
-    with pytest.raises(ImportError, match=r"SqlFences and FencedColumn need SQLAlchemy 2\.0\.43 or newer"):
-        runpy.run_path(databases.__file__)

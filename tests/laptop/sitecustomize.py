@@ -14,7 +14,7 @@ import types
 MISSING = {
     os: (
         *("fdatasync", "posix_fallocate", "posix_fadvise", "memfd_create", "eventfd", "pidfd_open", "pipe2", "copy_file_range"),
-        *("getrandom", "sched_getaffinity", "sched_setaffinity", "splice", "waitid", "waitid_result"),
+        *("getrandom", "sched_getaffinity", "sched_setaffinity", "splice"),
         *("P_ALL", "P_PGID", "P_PID", "P_PIDFD", "WEXITED", "WNOWAIT", "WSTOPPED", "CLD_STOPPED"),
         *("O_DIRECT", "O_PATH", "O_TMPFILE", "O_NOATIME"),
     ),

@@ -1,6 +1,6 @@
 """Valid and invalid certificates, as a company's own certificate authority would issue them.
 
-All pass the strict checks of Python 3.13 (RFC 5280), unless a test asks for a defect.
+All pass the strict checks of Python (RFC 5280), unless a test asks for a defect.
 """
 
 import datetime
@@ -19,7 +19,7 @@ class Authority:
     """A certificate authority, which issues certificates for 127.0.0.1 by default.  Its own certificate is in `file`."""
 
     def __init__(self, folder: Path, *, issuer: "Authority | None" = None, key_usage: bool = True) -> None:
-        """`issuer`: None for a self-signed root.  `key_usage`: without this extension, only Python 3.12 accepts the certificate."""
+        """`issuer`: None for a self-signed root.  `key_usage`: without this extension, clients refuse the certificate."""
         folder.mkdir()
         self._folder = folder
         self._key = ec.generate_private_key(ec.SECP256R1())

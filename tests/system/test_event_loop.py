@@ -63,7 +63,7 @@ assert gc.get_threshold() == before
     flags = ["--init", "--name", "n1", "--data-dir", str(tmp_path / "n1"), "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]
     done = subprocess.run([sys.executable, "-c", code, "server", *flags], capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 0, done.stderr
-    assert "uvloop 0.23 or newer is not installed" in done.stderr
+    assert "uvloop is not installed" in done.stderr
 
 
 def test_cancelled_connect_on_uvloop_does_not_close_a_reused_file_descriptor() -> None:

@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import gc
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -11,7 +10,6 @@ from typing import Any
 import pytest
 import uvloop
 
-from coord_core.wire import happy_eyeballs
 from coord_core.wire.happy_eyeballs import connection_arguments
 from tests.wire.fake_dns import Address, dead_address, resolve
 
@@ -96,18 +94,3 @@ async def test_ipv4_and_ipv6_alternate_and_the_error_names_each_address(monkeypa
     with pytest.raises(OSError, match=r"no way to ::1, .* 127\.0\.0\.4, .* ::2, .* ::3"):
         await connection_arguments("nodes.test", 7400)
     assert tried == ["::1", "127.0.0.4", "::2", "::3"]
-
-
-def test_socket_given_to_an_old_uvloop_does_not_close_its_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop closes it.  A second close could hit another file that has got the same number."""
-    monkeypatch.setattr(happy_eyeballs, "has_old_uvloop", lambda: True)
-    with socket.create_server(("127.0.0.1", 0)) as live, asyncio.Runner(loop_factory=UvLoop) as runner:
-        resolve(runner.get_loop(), "nodes.test", [live.getsockname()])
-
-        async def descriptor() -> int:
-            return (await connection_arguments("nodes.test", 7400))["sock"].fileno()
-
-        number = runner.run(descriptor())
-        gc.collect()
-        with socket.socket(fileno=number) as still_open:
-            assert still_open.getpeername() == live.getsockname()

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coord_core.access import ROLES, Rights, Role
-from coord_core.cli.compat import ParamType
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import write_rows
 from coord_core.cli.new_token import (
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
 DEFAULT_FILE: Final = Path("tokens.toml")
 
 
-class _TokenName(ParamType[str]):
+class _TokenName(click.ParamType[str]):
     """The name of a token.  The shell completes it from the access file."""
 
     name = "name"

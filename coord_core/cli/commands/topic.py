@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coord_core.cli.client import client_of, run
-from coord_core.cli.compat import ParamType
 from coord_core.cli.durations import DURATION
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import limit_option, write_rows
@@ -32,7 +31,7 @@ TOPICS_MAX = 10_000
 READ_LIMIT = 100
 
 
-class Size(ParamType[int]):
+class Size(click.ParamType[int]):
     """A size as an option, such as 4096, 500M or 10GiB; its value is in bytes."""
 
     name = "size"

@@ -9,7 +9,6 @@ import shlex
 
 import click
 
-from coord_core.cli.compat import ParamType
 from coord_core.cli.exits import CommandFailed
 from coord_core.cli.settings import Settings
 from coord_core.cli.supervisor.starting import command_environment, start_process
@@ -18,7 +17,7 @@ from coord_core.cli.supervisor.starting import command_environment, start_proces
 HOOK_SECONDS_MAX = 10.0
 
 
-class Hook(ParamType[str]):
+class Hook(click.ParamType[str]):
     """A hook command as an option.  An invalid one is refused at the start, not when leadership is lost."""
 
     name = "text"

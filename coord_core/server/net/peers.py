@@ -433,7 +433,6 @@ class PeerLink:
         """Wait for a random time, so that nodes that have lost each other do not all connect again at the same moment."""
         pause_s = self._random.uniform(0, min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(failures, 10)))
         self._connect_now.clear()
-        # Not `wait_for`: in Python 3.11, it may miss a cancellation that comes at the same moment as the result.
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_s):
                 await self._connect_now.wait()

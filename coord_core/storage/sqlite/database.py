@@ -13,10 +13,8 @@ import sqlite3
 from pathlib import Path
 from urllib.parse import quote
 
-from sqlalchemy import create_engine, event
-from sqlalchemy.engine import Connection
+from sqlalchemy import Connection, StaticPool, create_engine, event
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.pool import StaticPool
 
 from coord_core.storage.directory import allocate, file_size, make_private, open_private, sync_data
 from coord_core.storage.sqlite.statements import BEGIN

@@ -6,8 +6,7 @@ Plain SQL finds out which case it is, because importing Alembic takes a fifth of
 
 from pathlib import Path
 
-from sqlalchemy import Column, MetaData, PrimaryKeyConstraint, String, Table, insert, inspect, select
-from sqlalchemy.engine import Connection
+from sqlalchemy import Column, Connection, MetaData, PrimaryKeyConstraint, String, Table, insert, inspect, select
 
 from coord_core.errors import StorageFailed
 from coord_core.storage.migration_files import migrations_directory

@@ -10,8 +10,7 @@ from struct import error as StructError
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import Table, select
-from sqlalchemy.engine import Connection, Row
+from sqlalchemy import Connection, Row, Table, select
 
 from coord_core.errors import StorageFailed
 from coord_core.raft.messages import Entry, HardState

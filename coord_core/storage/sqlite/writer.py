@@ -7,9 +7,8 @@ disk was full: then it has changed nothing before COMMIT.  `sqlite` takes care o
 from pathlib import Path
 from typing import NamedTuple
 
-from sqlalchemy import column, insert, literal_column, table, update
+from sqlalchemy import ColumnElement, column, insert, literal_column, table, update
 from sqlalchemy.dialects.sqlite.pysqlite import dialect
-from sqlalchemy.sql import ColumnElement
 
 from coord_core.errors import StorageFailed
 from coord_core.raft.messages import HardState

@@ -1,7 +1,6 @@
 """Shell completion: commands and options without a cluster, resource names from a running one, and never an error message."""
 
 import subprocess
-from importlib.metadata import version
 
 import pytest
 
@@ -26,7 +25,6 @@ def test_bash_completion_script_is_valid_bash(capsys: pytest.CaptureFixture[str]
 
 
 @pytest.mark.more
-@pytest.mark.skipif(version("click") == "8.2.0", reason="this click completes nothing for the commands of a group")
 def test_names_from_the_cluster_are_completed_in_the_form_that_was_typed(cluster: Dev) -> None:
     """Each command completes its own kind of resource."""
     with coord_core.connect(f"{cluster.url}/app") as client, client.lock("/jobs/nightly"):

@@ -69,7 +69,7 @@ def test_cluster_and_its_clients_work_with_the_generated_files(secrets: Path, tm
 
 @pytest.mark.parametrize("host", ["10.0.0.1", "fd00::1", "[fd00::1]", "h1.example.com"])
 def test_certificate_passes_the_strictest_checks(secrets: Path, host: str) -> None:
-    """These are the checks of Python 3.13."""
+    """These are the checks of Python's default context."""
     assert run_tls(secrets, "n1", "--host", host) == Exit.OK
     verify_node(secrets, host.strip("[]"), ssl.VERIFY_X509_STRICT)
 
@@ -204,11 +204,11 @@ def test_existing_external_authority_can_be_used(tmp_path: Path, capfd: pytest.C
 
 
 def test_authority_that_python_3_13_refuses_causes_a_warning(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """Older clients accept them, so the certificate is made."""
+    """Nodes accept them, so the certificate is made."""
     install_external_authority(tmp_path / "theirs", days=30, key_usage=False)
     assert run_tls(tmp_path / "theirs", "n1", "--host", "*.example.com") == Exit.OK
     assert "warning: tls.cert" in (said := capfd.readouterr().err)
-    assert "clients with Python 3.13 or newer will refuse it" in said
+    assert "clients will refuse it" in said
 
 
 def test_expired_authority_issues_no_certificate(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -100,16 +100,16 @@ async def test_authority_that_python_3_13_refuses_causes_a_warning_at_start(
     old = Authority(tmp_path / "old", key_usage=False)
     tls = old.issue("n1")
     assert file_errors(config(tls)) == []
-    assert "clients with Python 3.13 or newer will refuse it" in strict_verification_error(config(tls))
+    assert "clients will refuse it" in strict_verification_error(config(tls))
     assert "RFC 5280" in strict_verification_error(config(tls))
     await nodes.start("n1", init=True, tls=tls, token="s3cret")
     (warning,) = [record for record in caplog.records if record.levelno == logging.WARNING]
-    assert "Python 3.13" in warning.getMessage()
+    assert "RFC 5280" in warning.getMessage()
 
 
 @pytest.mark.parametrize("with_ca", [True, False])
 def test_the_certificates_of_these_tests_pass_the_strict_checks(authority: Authority, tmp_path: Path, with_ca: bool) -> None:
-    """Otherwise the tests would fail with Python 3.13, where clients check strictly."""
+    """Otherwise the tests would fail, because clients check strictly."""
     for issuer in (authority, Authority(tmp_path / "intermediate", issuer=authority)):
         tls = replace(issuer.issue("n1"), ca=authority.file if with_ca else None)
         assert strict_verification_error(config(tls)) == ""

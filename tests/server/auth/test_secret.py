@@ -66,7 +66,7 @@ def trusting(secret: str) -> dict:
     """Return the arguments of a connection with what the URL has."""
     trust = Derived(secret).trust
     context = ssl.create_default_context(cadata=authority_of(trust))
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # Python 3.13 sets this flag by default
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # Python sets this flag by default
     return {"ssl": context, "server_hostname": server_name(trust)}
 
 

@@ -25,8 +25,6 @@ from tests.support.programs import program
 from tests.support.waiting import until
 
 HOST = "127.0.0.1"
-#: The oldest Airflow has SQLAlchemy 1.4, which does not know psycopg 3.
-_DRIVER = "psycopg2" if sa.__version__.startswith("1.") else "psycopg"
 
 #: The program of a MySQL server.  If there is one, the tests of MariaDB use it instead.
 MYSQL = os.environ.get("TEST_MYSQL", "")
@@ -56,7 +54,7 @@ class PostgreSQL(ServerProcess):
         self.data = directory / "data"
         self._kept, self.port = _free_port()
         self.address = f"{HOST}:{self.port}"
-        self.url = f"postgresql+{_DRIVER}://coord@{self.address}/postgres"
+        self.url = f"postgresql+psycopg://coord@{self.address}/postgres"
         settings = [
             f"port={self.port}",
             "unix_socket_directories=",
@@ -326,8 +324,8 @@ def _free_port() -> tuple[socket.socket, int]:
 
 
 @contextlib.contextmanager
-def _connect(url: str) -> Iterator[sa.engine.Connection]:
-    engine = sa.create_engine(url, poolclass=sa.pool.NullPool, isolation_level="AUTOCOMMIT")
+def _connect(url: str) -> Iterator[sa.Connection]:
+    engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
     with engine.connect() as connection:
         yield connection
 

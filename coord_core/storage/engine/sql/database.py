@@ -15,9 +15,7 @@ from threading import Lock, RLock
 from typing import Any, Literal, TypeAlias
 
 import sqlalchemy as sa
-from sqlalchemy.engine import Connection, Dialect, Engine
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, ProgrammingError, SQLAlchemyError
-from sqlalchemy.pool import NullPool
 
 from coord_core.errors import InvalidConfig
 from coord_core.storage.engine.password_source import PasswordSource
@@ -105,7 +103,7 @@ _TERMINATE_STALLED_SQL = sa.text(
 )
 
 
-def end_stalled(connection: Connection, tables: Tables) -> None:
+def end_stalled(connection: sa.Connection, tables: Tables) -> None:
     """End the transactions of PostgreSQL whose node has stopped in the middle of a statement, because they block a takeover.
 
     A large statement, or one with several rows, is sent in parts.  Between them, the transaction is not idle, and no timeout runs.
@@ -183,14 +181,14 @@ def may_not_set(setting: str) -> str:
     return f"coord needs {setting}, and its database user may not set that: change it in the server's configuration"
 
 
-def _count_kills(connection: Connection) -> int:
+def _count_kills(connection: sa.Connection) -> int:
     """Return how many KILL statements the server of MySQL or MariaDB has run."""
     with connection.connection.cursor() as cursor:  # type: ignore[attr-defined]
         cursor.execute("SHOW GLOBAL STATUS LIKE 'Com_kill'")
         return int(cursor.fetchone()[1])
 
 
-def _is_closed_by_server(connection: Connection) -> bool:
+def _is_closed_by_server(connection: sa.Connection) -> bool:
     """Whether the server has sent something to an idle connection.  It does so at `idle_session_timeout`, for example."""
     with suppress(Exception):  # a closed connection raises here, and each driver has its own exception types
         poll = select.poll()
@@ -240,7 +238,9 @@ class Database:
         # Disable hstore support.  Otherwise SQLAlchemy would query the hstore type in a transaction of its own.
         more = {"use_native_hstore": False} if kind == "postgresql" else {}
         try:
-            self.engine: Engine = sa.create_engine(url, poolclass=NullPool, connect_args=arguments, hide_parameters=True, **more)
+            self.engine: sa.Engine = sa.create_engine(
+                url, poolclass=sa.NullPool, connect_args=arguments, hide_parameters=True, **more
+            )
         except (ImportError, NoSuchModuleError) as error:
             message = f"the driver for {url.drivername} is not installed ({error}): {_install_advice(kind)}"
             raise InvalidConfig(message, faults=[message]) from error
@@ -249,7 +249,7 @@ class Database:
         if passwords is not None:
             sa.event.listen(self.engine, "do_connect", lambda _, __, ___, found: _set_password(found, passwords.password()))
         if kind == "postgresql":
-            sa.event.listen(self.engine, "do_connect", lambda dialect, _, __, found: connect(dialect.dbapi, found))
+            sa.event.listen(self.engine, "do_connect", lambda dialect, _, __, found: connect(dialect.loaded_dbapi, found))
         else:
             # This listener must run first, because SQLAlchemy chooses its syntax by the `sql_mode` that it finds.
             read_timeout = url.query.get("read_timeout")
@@ -259,7 +259,7 @@ class Database:
     @property
     def driver_error(self) -> type[Exception]:
         """The base class of the driver's errors that SQLAlchemy does not convert."""
-        error: type[Exception] = self.engine.dialect.dbapi.Error  # type: ignore[union-attr]
+        error: type[Exception] = self.engine.dialect.loaded_dbapi.Error
         return error
 
     def unusable(self, error: Exception) -> InvalidConfig:
@@ -270,10 +270,10 @@ class Database:
         message = f"the driver cannot connect to the database ({type(error).__name__}: {error}): {advice}"
         return InvalidConfig(message, faults=[message])
 
-    def positional_dialect(self) -> Dialect:
+    def positional_dialect(self) -> sa.Dialect:
         """Return the dialect for statements that are compiled in advance, and get their parameters as a tuple."""
         kind: Any = type(self.engine.dialect)
-        dialect: Dialect = kind(paramstyle="format")
+        dialect: sa.Dialect = kind(paramstyle="format")
         return dialect
 
 
@@ -298,7 +298,7 @@ class DatabaseLink:
         # PostgreSQL has committed a transaction without waiting for its synchronous standby server.
         self._is_unconfirmed = False
         self._lock = RLock()
-        self._connection: Connection | None = None
+        self._connection: sa.Connection | None = None
         # Held briefly, so that an interrupt hits only the operation that hangs and not the next one.
         self._interrupting = Lock()
         self._is_interrupted = False
@@ -308,7 +308,7 @@ class DatabaseLink:
         self._hang_timeout_s = _HANG_TIMEOUT_S
 
     @contextmanager
-    def transaction(self) -> Iterator[Connection]:
+    def transaction(self) -> Iterator[sa.Connection]:
         """Run a transaction, which is committed at the end of the block and rolled back after an error."""
         with self._use_connection() as connection:
             with connection.begin():
@@ -349,7 +349,7 @@ class DatabaseLink:
             self._check_confirmed(connection)
             return rows
 
-    def _open_connection(self) -> Connection:
+    def _open_connection(self) -> sa.Connection:
         self._is_unconfirmed = False
         try:
             connection = self._engine.connect()
@@ -369,7 +369,7 @@ class DatabaseLink:
         if notice.source_function == "SyncRepWaitForLSN":
             self._is_unconfirmed = True
 
-    def _check_confirmed(self, connection: Connection) -> None:
+    def _check_confirmed(self, connection: sa.Connection) -> None:
         """Raise an error if somebody may have canceled the wait for a synchronous replica.
 
         The server then reports success, but the transaction may be lost with the primary.  After `pg_cancel_backend`, PostgreSQL
@@ -382,7 +382,7 @@ class DatabaseLink:
             raise self._database.driver_error("somebody has run KILL, which may have canceled a write that waited for a replica")
 
     @contextmanager
-    def _use_connection(self) -> Iterator[Connection]:
+    def _use_connection(self) -> Iterator[sa.Connection]:
         with self._lock:
             self._busy_since = time.monotonic()
             try:
@@ -404,7 +404,7 @@ class DatabaseLink:
                 if interrupted:
                     self._drop_connection()
 
-    def _drop_if_closed(self, connection: Connection) -> None:
+    def _drop_if_closed(self, connection: sa.Connection) -> None:
         try:
             with connection.begin():
                 connection.execute(sa.select(sa.literal_column("1")))

@@ -17,8 +17,6 @@ of them have ended after that time.
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
-from sqlalchemy.engine import Connection
-from sqlalchemy.sql import ColumnElement
 
 from coord_core.errors import Fenced, LostTail, Unavailable
 from coord_core.storage.engine.sql.database import DURABLE, Database, Kind
@@ -35,7 +33,7 @@ FLUSHES = "@@innodb_flush_log_at_trx_commit IN (1, 3)"
 DOES_NOT_FLUSH = "the database does not write each transaction to disk: set innodb_flush_log_at_trx_commit = 1"
 
 
-def current_history(kind: Kind) -> ColumnElement[str]:
+def current_history(kind: Kind) -> sa.ColumnElement[str]:
     """Return an expression for the history of the server that is cheap enough for each write."""
     if kind == "postgresql":
         # The first eight digits of a WAL file's name are the timeline.
@@ -43,12 +41,12 @@ def current_history(kind: Kind) -> ColumnElement[str]:
     return _literal("CAST(@@server_id AS CHAR)")
 
 
-def read_history(connection: Connection, database: Database) -> str:
+def read_history(connection: sa.Connection, database: Database) -> str:
     """Return the whole history, which ends with `current_history`.
 
     It also shows that the tables were copied to another server or database, or restored from a dump.
     """
-    columns: list[ColumnElement[Any]] = [_literal("tableoid")] if database.kind == "postgresql" else []
+    columns: list[sa.ColumnElement[Any]] = [_literal("tableoid")] if database.kind == "postgresql" else []
     if database.shows_history:
         if database.kind == "postgresql":
             columns.append(sa.select(_literal("system_identifier FROM pg_control_system()")).scalar_subquery())
@@ -57,28 +55,28 @@ def read_history(connection: Connection, database: Database) -> str:
     return "/".join(map(str, found))
 
 
-def clock(kind: Kind) -> ColumnElement[int]:
+def clock(kind: Kind) -> sa.ColumnElement[int]:
     """Return an expression for the server's time in seconds since 1970."""
     return _literal("CAST(extract(epoch FROM now()) AS bigint)" if kind == "postgresql" else "unix_timestamp()")
 
 
-def is_durable() -> ColumnElement[bool]:
+def is_durable() -> sa.ColumnElement[bool]:
     """Return an always-true condition that applies the settings of `DURABLE` to a PostgreSQL statement outside a transaction."""
     return sa.and_(*(_set_config_condition(name, value) for name, value in DURABLE.items()))
 
 
-def _set_config_condition(name: str, value: str) -> ColumnElement[bool]:
+def _set_config_condition(name: str, value: str) -> sa.ColumnElement[bool]:
     return _literal(f"pg_catalog.set_config('{name}', '{value}', true)").is_not(None)
 
 
-def need_not_be_durable(kind: Kind) -> ColumnElement[bool]:
+def need_not_be_durable(kind: Kind) -> sa.ColumnElement[bool]:
     """Return a condition that is true, and lets PostgreSQL commit the transaction without waiting for any disk."""
     if kind != "postgresql":
         return sa.true()
     return _set_config_condition("synchronous_commit", "off")
 
 
-def wait_for_all(connection: Connection, tables: Tables) -> None:
+def wait_for_all(connection: sa.Connection, tables: Tables) -> None:
     """Let the commit wait until everything that this transaction has seen is durable, and not only what it writes.
 
     PostgreSQL does so if the transaction has locked a row, as all callers have.  MySQL and MariaDB wait for a replica only if it
@@ -88,7 +86,7 @@ def wait_for_all(connection: Connection, tables: Tables) -> None:
         connection.execute(sa.update(tables.beat).values(number=tables.beat.c.number + 1))
 
 
-def _literal(text: str) -> ColumnElement[Any]:
+def _literal(text: str) -> sa.ColumnElement[Any]:
     return sa.literal_column(text)
 
 
@@ -100,12 +98,12 @@ class OwnerFence:
         self.epoch, self.whole_history, self.kind = epoch, history, kind
         self.history = None if may_change else history.rpartition("/")[2]
         owner = tables.owner
-        columns: list[ColumnElement[Any]] = [owner.c.epoch, _literal("true" if kind == "postgresql" else FLUSHES)]
+        columns: list[sa.ColumnElement[Any]] = [owner.c.epoch, _literal("true" if kind == "postgresql" else FLUSHES)]
         if not may_change:
             columns.append(current_history(kind))
         self._select = sa.select(*columns).with_for_update(read=True)
 
-    def hold(self, connection: Connection) -> None:
+    def hold(self, connection: sa.Connection) -> None:
         """Block takeovers until the end of the transaction.  Raises `Fenced`, `LostTail` and `Unavailable`."""
         epoch, flushes, *others = connection.execute(self._select).one()
         if epoch != self.epoch:
@@ -127,7 +125,7 @@ class Takeover(NamedTuple):
     address: str
 
 
-def enter(connection: Connection, database: Database, taken: Takeover, *, may_change: bool, renews: bool) -> OwnerFence:
+def enter(connection: sa.Connection, database: Database, taken: Takeover, *, may_change: bool, renews: bool) -> OwnerFence:
     """Return the fence for the owner that has taken the storage.
 
     Raises `Fenced`, and `LostTail` if another server continues the storage, unless `may_change`.  `renews`: the owner makes a new

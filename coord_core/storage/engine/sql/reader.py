@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Sequence
 
 import sqlalchemy as sa
-from sqlalchemy.engine import Connection
 
 from coord_core.storage.engine.rows import EngineLogRow
 from coord_core.storage.engine.sql.tables import Tables
@@ -18,7 +17,7 @@ _STANDBY_BATCH_ROWS_MAX = 256
 class SqlReader:
     """Implements `loading.Reader`, inside a transaction that sees one state of the database."""
 
-    def __init__(self, connection: Connection, tables: Tables) -> None:
+    def __init__(self, connection: sa.Connection, tables: Tables) -> None:
         self._connection = connection
         self._tables = tables
 
@@ -71,7 +70,7 @@ class SqlReader:
         return [*map(EngineLogRow._make, self._connection.execute(wanted))], has_more
 
 
-def last_row(connection: Connection, tables: Tables) -> tuple[int, bytes]:
+def last_row(connection: sa.Connection, tables: Tables) -> tuple[int, bytes]:
     """Return number and link of the last row, without its data."""
     log = tables.log
     found = connection.execute(sa.select(log.c.seq, log.c.chain).order_by(log.c.seq.desc()).limit(1)).one_or_none()

@@ -7,7 +7,6 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 import sqlalchemy as sa
-from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from coord_core.protocol.messages import DatabaseProblem
@@ -34,12 +33,12 @@ _LOSS_TEXT = "If a server takes over that lacks the last writes, locks that coor
 _READ_REPLICA_HINT = "Ignore this if they are read replicas that never take over"
 
 
-def standby_names(connection: Connection) -> Sequence[str]:
+def standby_names(connection: sa.Connection) -> Sequence[str]:
     """Return the name of each server of PostgreSQL that follows this one, and could take over."""
     return connection.execute(_SELECT_STANDBYS).scalars().all()
 
 
-def count_replicas(connection: Connection) -> int | None:
+def count_replicas(connection: sa.Connection) -> int | None:
     """Return how many replicas follow this server of MySQL or MariaDB; None if the user may not see that."""
     status = connection.execute(sa.text("SHOW GLOBAL STATUS LIKE 'Slaves_connected'")).one_or_none()
     if status is not None:  # only MariaDB has this status variable
@@ -55,7 +54,7 @@ def count_replicas(connection: Connection) -> int | None:
     return sum(row.Command.startswith("Binlog Dump") for row in connection.execute(sa.text("SHOW PROCESSLIST")))
 
 
-def replication_problems(connection: Connection) -> list[DatabaseProblem]:
+def replication_problems(connection: sa.Connection) -> list[DatabaseProblem]:
     """Return what is wrong with a replication that is declared to be synchronous, and what to do."""
     if connection.dialect.name == "postgresql":
         names = str(connection.execute(sa.text("SELECT current_setting('synchronous_standby_names')")).scalar_one())

@@ -5,7 +5,6 @@ previous release uses.  A node of an older release does not start on newer table
 """
 
 import sqlalchemy as sa
-from sqlalchemy.engine import Connection
 from sqlalchemy.schema import CreateSchema
 
 from coord_core.errors import InvalidConfig, StorageFailed
@@ -23,7 +22,7 @@ _ADVISORY_LOCK_KEY = int.from_bytes(b"coord", "big")
 _MIGRATION_LOCK_TIMEOUT_S = 60
 
 
-def bring_up_to_date(database: Database, connection: Connection) -> None:
+def bring_up_to_date(database: Database, connection: sa.Connection) -> None:
     """Create or migrate the tables, inside the caller's transaction.  Raises `StorageFailed` if they are of a newer release."""
     tables, version = database.tables, version_table(database.tables)
     is_postgresql = database.kind == "postgresql"
@@ -56,7 +55,7 @@ def bring_up_to_date(database: Database, connection: Connection) -> None:
         connection.execute(sa.select(sa.func.release_lock(_MIGRATION_LOCK_NAME)))
 
 
-def run_migrations(connection: Connection, tables: Tables, revision: str) -> None:
+def run_migrations(connection: sa.Connection, tables: Tables, revision: str) -> None:
     """Run the Alembic migrations up to `revision` inside the caller's transaction."""
     from alembic import command
     from alembic.config import Config
@@ -75,7 +74,7 @@ def version_table(tables: Tables) -> sa.Table:
     return sa.Table(name, metadata, sa.Column("version_num", sa.String(32), nullable=False), key)
 
 
-def _check_not_foreign(connection: Connection, tables: Tables, version: sa.Table) -> None:
+def _check_not_foreign(connection: sa.Connection, tables: Tables, version: sa.Table) -> None:
     """Raise `InvalidConfig` if another program has tables with the names of coord's, such as `log` or `alembic_version`.
 
     PostgreSQL creates all of coord's tables or none.  In MySQL, they have a prefix.
@@ -90,14 +89,14 @@ def _check_not_foreign(connection: Connection, tables: Tables, version: sa.Table
         raise InvalidConfig(message, faults=[message])
 
 
-def _revision(connection: Connection, version: sa.Table) -> str | None:
+def _revision(connection: sa.Connection, version: sa.Table) -> str | None:
     if not sa.inspect(connection).has_table(version.name, schema=version.schema):
         return None
     revision: str | None = connection.execute(sa.select(version.c.version_num)).scalar_one_or_none()
     return revision
 
 
-def _create_tables(connection: Connection, tables: Tables, version: sa.Table) -> None:
+def _create_tables(connection: sa.Connection, tables: Tables, version: sa.Table) -> None:
     """Create the missing tables: in MySQL, an earlier attempt may have stopped halfway."""
     if tables.schema is not None and not sa.inspect(connection).has_schema(tables.schema):
         connection.execute(CreateSchema(tables.schema))

@@ -9,7 +9,6 @@ from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import func
-from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from coord_core.protocol.messages import DatabaseProblem
@@ -27,20 +26,20 @@ _DATA_LOSS_WARNING = "Otherwise a crash loses locks that coord has granted"
 _PACKET_BYTES_MIN = 4 * ROW_BYTES_MAX
 
 
-def read_names(connection: Connection, database: Database) -> None:
+def read_names(connection: sa.Connection, database: Database) -> None:
     """Find out the names of the user and the database, for advice in errors."""
     if database.kind == "postgresql":
         database.user, database.name = connection.execute(sa.select(func.current_user(), func.current_database())).one()
 
 
-def has_cluster(connection: Connection, tables: Tables) -> bool:
+def has_cluster(connection: sa.Connection, tables: Tables) -> bool:
     """Whether a cluster was formed in this database.  The tables may be missing."""
     founding = tables.founding
     exists = sa.inspect(connection).has_table(founding.name, schema=founding.schema)
     return exists and connection.execute(sa.select(func.count()).select_from(founding)).scalar_one() > 0
 
 
-def find_problems(connection: Connection, database: Database, options: EngineOptions) -> list[DatabaseProblem]:
+def find_problems(connection: sa.Connection, database: Database, options: EngineOptions) -> list[DatabaseProblem]:
     """Return what is wrong with the settings now.  docs/database.md has the table of all problems."""
     replication = options.replication
     if database.kind == "postgresql":
@@ -52,7 +51,7 @@ def find_problems(connection: Connection, database: Database, options: EngineOpt
     return [*found, *_tls_problems(connection, options)]
 
 
-def _tls_problems(connection: Connection, options: EngineOptions) -> Iterator[DatabaseProblem]:
+def _tls_problems(connection: sa.Connection, options: EngineOptions) -> Iterator[DatabaseProblem]:
     """By default, the drivers connect without TLS if that fails.  PyMySQL 1.1 does so even if the URL asks for TLS."""
     driver: Any = connection.connection.driver_connection
     query = options.url.query
@@ -76,7 +75,7 @@ def _is_local(driver: Any) -> bool:
         return copy.family == socket.AF_UNIX or ip_address(copy.getsockname()[0]).is_loopback
 
 
-def _timeline_problems(connection: Connection, database: Database, replication: Replication | None) -> Iterator[DatabaseProblem]:
+def _timeline_problems(connection: sa.Connection, database: Database, replication: Replication | None) -> Iterator[DatabaseProblem]:
     is_exposed = _exposes_wal_timeline(connection)
     if replication == "synchronous":
         database.shows_history = is_exposed
@@ -91,7 +90,7 @@ def _timeline_problems(connection: Connection, database: Database, replication: 
         )
 
 
-def _postgresql_problems(connection: Connection, replication: Replication | None) -> Iterator[DatabaseProblem]:
+def _postgresql_problems(connection: sa.Connection, replication: Replication | None) -> Iterator[DatabaseProblem]:
     if _setting(connection, "fsync") == "off":
         # Only a notice, because a managed service with its own storage layer may not need fsync.
         text = f"the database does not write each transaction to disk: set fsync = on. {_DATA_LOSS_WARNING}"
@@ -110,7 +109,7 @@ def _postgresql_problems(connection: Connection, replication: Replication | None
         yield _undeclared_replication_problem("synchronous_standby_names is empty")
 
 
-def _exposes_wal_timeline(connection: Connection) -> bool:
+def _exposes_wal_timeline(connection: sa.Connection) -> bool:
     """Whether the WAL functions may be used.  Aurora refuses them (github.com/DataDog/integrations-core/issues/20356)."""
     try:
         with connection.begin_nested():
@@ -123,7 +122,7 @@ def _exposes_wal_timeline(connection: Connection) -> bool:
     return True
 
 
-def _mysql_problems(connection: Connection, tables: Tables, replication: Replication | None) -> Iterator[DatabaseProblem]:
+def _mysql_problems(connection: sa.Connection, tables: Tables, replication: Replication | None) -> Iterator[DatabaseProblem]:
     variables = {name: str(value) for name, value in connection.execute(sa.text("SHOW GLOBAL VARIABLES")).all()}
     if not connection.execute(sa.text(f"SELECT {FLUSHES}")).scalar_one():
         yield DatabaseProblem("innodb_flush_log_at_trx_commit", DOES_NOT_FLUSH, "no grants")
@@ -168,7 +167,7 @@ def _mysql_problems(connection: Connection, tables: Tables, replication: Replica
         yield _undeclared_replication_problem("semi-synchronous replication is off")
 
 
-def _storage_engines(connection: Connection, tables: Tables) -> dict[str, str]:
+def _storage_engines(connection: sa.Connection, tables: Tables) -> dict[str, str]:
     """Return the storage engine of each of coord's tables that exists in MySQL."""
     found = sa.text(
         "SELECT table_name, engine FROM information_schema.tables WHERE table_schema = database() AND table_name IN :names"
@@ -189,7 +188,7 @@ def _undeclared_replication_problem(why: str) -> DatabaseProblem:
     )
 
 
-def measure(connection: Connection, tables: Tables) -> int:
+def measure(connection: sa.Connection, tables: Tables) -> int:
     """Return the bytes of all tables, with their indexes."""
     if tables.schema is not None:
         found = sa.text(
@@ -204,5 +203,5 @@ def measure(connection: Connection, tables: Tables) -> int:
     return int(connection.execute(found, {"names": f"{tables.prefix}%"}).scalar_one())
 
 
-def _setting(connection: Connection, name: str) -> Any:
+def _setting(connection: sa.Connection, name: str) -> Any:
     return connection.execute(sa.select(func.current_setting(name))).scalar_one()

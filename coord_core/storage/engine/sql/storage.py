@@ -7,7 +7,6 @@ from typing import TypeVar
 
 import msgspec
 import sqlalchemy as sa
-from sqlalchemy.engine import Connection
 
 from coord_core.errors import Fenced, InvalidConfig, LostTail, StorageFailed, Unavailable
 from coord_core.protocol.messages import DatabaseProblem
@@ -103,15 +102,15 @@ class SqlStorage(OwnerCalls):
         finally:
             self._checker.close()
 
-    def _check_at_start(self, connection: Connection) -> None:
+    def _check_at_start(self, connection: sa.Connection) -> None:
         read_names(connection, self._database)
         found = find_problems(connection, self._database, self._options)
         self._problems.at_start(found, lambda: has_cluster(connection, self._tables))
 
-    def _check_again(self, connection: Connection) -> None:
+    def _check_again(self, connection: sa.Connection) -> None:
         self._problems.update(find_problems(connection, self._database, self._options))
 
-    def _require_safe_settings(self, connection: Connection) -> None:
+    def _require_safe_settings(self, connection: sa.Connection) -> None:
         """Raise `Unavailable` if a setting still stops grants."""
         if self._problems.stop_grants:
             self._check_again(connection)
@@ -132,7 +131,7 @@ class SqlStorage(OwnerCalls):
     def take(self, seen: Ownership, name: str, address: str) -> bool:
         epoch = seen.epoch + 1
 
-        def work(connection: Connection) -> bool:
+        def work(connection: sa.Connection) -> bool:
             owner, beat = self._tables.owner, self._tables.beat
             if seen.name and name != seen.name:
                 self._check_replay_grace(connection)
@@ -150,7 +149,7 @@ class SqlStorage(OwnerCalls):
         self._has_entered = False
         return True
 
-    def _check_replay_grace(self, connection: Connection) -> None:
+    def _check_replay_grace(self, connection: sa.Connection) -> None:
         """Raise `Unavailable` for some time after another server of the database has taken over."""
         before = connection.execute(sa.select(self._tables.owner.c.history)).scalar_one()
         now = read_history(connection, self._database)
@@ -196,11 +195,11 @@ class SqlStorage(OwnerCalls):
     def _load_state(self, after: LogPosition | None, *, renews: bool = False) -> Restored | None:
         self._check_usable()
 
-        def enter_it(connection: Connection) -> OwnerFence:
+        def enter_it(connection: sa.Connection) -> OwnerFence:
             self._require_safe_settings(connection)
             return enter(connection, self._database, self._taken, may_change=self._may_change, renews=renews)
 
-        def read(connection: Connection) -> tuple[LoadedCluster, RecordTable] | None:
+        def read(connection: sa.Connection) -> tuple[LoadedCluster, RecordTable] | None:
             found = load(SqlReader(connection, self._tables), after)
             if found is None:
                 return None
@@ -225,7 +224,7 @@ class SqlStorage(OwnerCalls):
         end = empty_log(bootstrap, data)
         rows = pack(end, self._epoch, (), end.hard_state, end.records_index)
 
-        def work(connection: Connection) -> None:
+        def work(connection: sa.Connection) -> None:
             enter(connection, self._database, self._taken, may_change=True, renews=False)
             if connection.execute(sa.select(founding.c.id)).one_or_none() is not None:
                 raise StorageFailed("the database holds a cluster already, so no other one is formed there")
@@ -295,7 +294,7 @@ class SqlStorage(OwnerCalls):
     def read_records(self, topic: TopicNumber, offset: int, records_max: int, bytes_max: int) -> Sequence[TopicRecord]:
         self._check_usable()
 
-        def work(connection: Connection) -> list[TopicRecord]:
+        def work(connection: sa.Connection) -> list[TopicRecord]:
             try:
                 found = read_records(connection.exec_driver_sql, self._record_statements, topic, offset, records_max, bytes_max)
             except DamagedRow as damage:

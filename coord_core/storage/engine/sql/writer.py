@@ -14,8 +14,6 @@ from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.engine import Connection
-from sqlalchemy.sql import ColumnElement
 
 from coord_core.errors import Fenced, LostTail, StorageFailed
 from coord_core.storage.api import Batch
@@ -95,7 +93,7 @@ class Writer:
         rows = pack(end, self._fence.epoch, batch.entries, batch.hard_state or end.hard_state, self._records.new_index)
         return Write(batch, self.end, rows, self._records.new_rows)
 
-    def write(self, connection: Connection, write: Write) -> None:
+    def write(self, connection: sa.Connection, write: Write) -> None:
         """Write a batch."""
         if self.check_end(connection, write.rows[-1]):
             wait_for_all(connection, self._tables)
@@ -105,7 +103,7 @@ class Writer:
         self._records.clean_up(connection.exec_driver_sql, 2 * len(write.record_rows))
         self._delete_leftover_chunks(connection, 2 * len(write.batch.stage))
 
-    def renew(self, connection: Connection, write: Write, founding: dict[str, Any]) -> None:
+    def renew(self, connection: sa.Connection, write: Write, founding: dict[str, Any]) -> None:
         """Replace the cluster by a new one, which starts with the snapshot that `write` publishes.
 
         `founding`: its bootstrap row.
@@ -117,7 +115,7 @@ class Writer:
         connection.execute(sa.update(self._tables.founding).values(founding))
         connection.execute(sa.update(self._tables.owner).values(history=self._fence.whole_history))
 
-    def _execute_write(self, connection: Connection, write: Write, *, check: bool) -> None:
+    def _execute_write(self, connection: sa.Connection, write: Write, *, check: bool) -> None:
         batch = write.batch
         # Insert the log rows first.  If an earlier attempt of this write is still in progress, the insert waits for that attempt to
         # end.
@@ -140,12 +138,12 @@ class Writer:
         self._records.committed(batch.trims)
         self._remember_write(write)
 
-    def confirm(self, connection: Connection) -> None:
+    def confirm(self, connection: sa.Connection) -> None:
         """The read barrier, which is a durable write."""
         self.check_end(connection)
         wait_for_all(connection, self._tables)
 
-    def check_end(self, connection: Connection, new: EngineLogRow | None = None) -> bool:
+    def check_end(self, connection: sa.Connection, new: EngineLogRow | None = None) -> bool:
         """Block takeovers until the end of the transaction.  Returns whether `new` is the end of the log already.
 
         Raises `Fenced` and `LostTail`.
@@ -165,7 +163,7 @@ class Writer:
         """Whether `clean_up` has something to do."""
         return bool(self.leftovers) or self._records.has_trims
 
-    def clean_up(self, connection: Connection, rows: int) -> None:
+    def clean_up(self, connection: sa.Connection, rows: int) -> None:
         """Delete up to `rows` chunks, and as many rows of records, that are not needed any more."""
         self.check_end(connection)
         self._records.begin()
@@ -176,7 +174,7 @@ class Writer:
         """Record that the transaction of `clean_up` is durable."""
         self._records.committed(())
 
-    def _delete_leftover_chunks(self, connection: Connection, chunks: int) -> None:
+    def _delete_leftover_chunks(self, connection: sa.Connection, chunks: int) -> None:
         """Delete up to `chunks` chunks that are not needed any more."""
         chunk = self._tables.snapshot_chunk
         while chunks > 0 and self.leftovers:
@@ -196,7 +194,7 @@ class Writer:
         while self._recent_bytes > RECENT_BYTES_MAX or len(self._recent) > RECENT_MAX:
             self._recent_bytes -= self._recent.popleft().size()
 
-    def replay_lost_writes(self, connection: Connection) -> int:
+    def replay_lost_writes(self, connection: sa.Connection) -> int:
         """Write the lost end of the log again, and give up the storage.  Returns the number of batches; -1 if too much is lost.
 
         Raises `Fenced` if another node has taken the storage.
@@ -223,7 +221,7 @@ class Writer:
 
     # --- snapshots ---------------------------------------------------------------------------------------------------------------
 
-    def _check_staged(self, connection: Connection, publish: Publish) -> None:
+    def _check_staged(self, connection: sa.Connection, publish: Publish) -> None:
         chunk = self._tables.snapshot_chunk
         measure = sa.select(sa.func.count(), sa.func.sum(sa.func.length(chunk.c.data))).where(chunk.c.staging == publish.staging)
         chunks, size = connection.execute(measure).one()
@@ -231,7 +229,7 @@ class Writer:
         if problem is not None:
             raise StorageFailed(f"the batch does not fit: {problem}")
 
-    def _publish_snapshot(self, connection: Connection, publish: Publish, new: EngineLogRow) -> None:
+    def _publish_snapshot(self, connection: sa.Connection, publish: Publish, new: EngineLogRow) -> None:
         """Publish a snapshot, and delete the rows of the log that it replaces.  `new`: the first row of this transaction."""
         log, snapshot = self._tables.log, self._tables.snapshot
         seq = new.seq
@@ -245,7 +243,7 @@ class Writer:
         row = seal_snapshot(publish, LogIndex(seq - 1), link)
         connection.execute(sa.insert(snapshot), dict(zip(snapshot.columns.keys(), row, strict=True)))
 
-    def _chain_hash_before(self, connection: Connection, seq: int) -> bytes:
+    def _chain_hash_before(self, connection: sa.Connection, seq: int) -> bytes:
         """Return the hash chain link of the row before `seq`, which may be deleted already."""
         for table, number in ((self._tables.log, "seq"), (self._tables.snapshot, "row_seq")):
             found = connection.execute(sa.select(table.c.chain).where(table.c[number] == seq - 1)).scalar_one_or_none()
@@ -254,7 +252,7 @@ class Writer:
         return self._first_link
 
 
-_ONE: ColumnElement[int] = sa.literal_column("1")
+_ONE: sa.ColumnElement[int] = sa.literal_column("1")
 
 
 class FastPath:
