@@ -81,9 +81,7 @@ def test_values_of_headers_stay_as_released(name: str, value: Any, text: str) ->
     assert type(value).from_headers({name: text}) == value
 
 
-def test_stored_data_and_released_names_call_the_message_id_number() -> None:
-    assert ParkedHeader("n1", "/lock").number == "n1"
-
+def test_stored_data_calls_the_message_id_number() -> None:
     queued = QueuedTask("a", Project(), message_id="n1")
     assert json.loads(queued.encode())["number"] == "n1"
     assert QueuedTask.decode(queued.encode()).message_id == "n1"

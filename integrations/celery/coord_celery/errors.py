@@ -14,12 +14,10 @@ Both work because `args` are exactly the constructor's arguments, and plain valu
 from typing import Any
 
 from coord_core import errors
-from coord_core.aliases import released_names
 
 __all__ = ["CoordUnavailable", "DuplicateTask", "LockLost", "SingletonConflict", "SingletonError"]
 
 
-@released_names("summary")
 class SingletonError(errors.CoordError):
     """Base class of these errors.
 

@@ -16,7 +16,7 @@ from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
 
 # Headers of every task that is published with the plugin.
 
-#: A random id of the message, which its copies share.  Stored data and released names call it `number`.
+#: A random id of the message, which its copies share.  Stored data calls it `number`.
 MESSAGE_ID_HEADER = "coord_number"
 
 #: The reservation of the task's key: "<version> <path>".
@@ -219,11 +219,6 @@ class ParkedHeader:
     key: str
     #: Whether the task has waited for `wait_timeout`, and so must not run.
     expired: bool = False
-
-    @property
-    def number(self) -> str:
-        """The released name of `message_id`."""
-        return self.message_id
 
     def header(self) -> str:
         status = "expired" if self.expired else "ok"

@@ -12,7 +12,7 @@ import pytest
 from celery import Celery, group
 from celery.app.trace import build_tracer
 from celery.exceptions import Reject
-from coord_celery import LimitedOptions, SingletonOptions, limited_task, singleton_task
+from coord_celery import LimitedOptions, limited_task, singleton_task
 from coord_celery.copies import REMEMBERED_S, acknowledge_former, remembered_s, run_record_path
 from coord_celery.messages import MESSAGE_ID_HEADER
 from coord_celery.settings import VISIBILITY_TIMEOUT_S
@@ -78,7 +78,7 @@ def test_copy_that_arrives_during_the_run_is_dropped(app, declare, runs, acks_la
                 worker.submit(run, task, message, held=LONG / 2, redelivered=True).result(60)
 
     task = declare(meet_copy, acks_late=acks_late)
-    may_overlap = task.coord_options.is_over_at_start and acks_late
+    may_overlap = task.coord_options._is_over_at_start and acks_late
     task.apply_async(countdown=LONG)
     message = take(task)
     run(task, message, held=LONG)
@@ -195,7 +195,7 @@ def test_copy_of_a_task_that_was_skipped_is_dropped(app, runs):
 
     task.delay()
     message = take(task)
-    with app.coord_link.client().lock(task.guard.gate_path(task.name, task.coord_key((), {}))):
+    with app.coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key((), {}))):
         run(task, message, held=LONG)
     run(task, message, redelivered=True)
     assert not runs
@@ -295,7 +295,7 @@ def test_task_that_was_sent_back_runs_once_if_its_original_message_is_redelivere
     text = random.Random(0).randbytes(300_000).hex()  # too large for the cluster, also when it is compressed
     task.delay(text)
     original = take(task)
-    with app.coord_link.client().lock(task.guard.gate_path(task.name, task.coord_key((text,), {}))):
+    with app.coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key((text,), {}))):
         run(task, original)
     again = take(task)
     assert not runs
@@ -364,45 +364,10 @@ def test_task_that_cannot_be_sent_back_is_rejected_if_the_broker_still_has_it_an
     message = take(task)
     monkeypatch.setattr("coord_celery.running.finish.publish_again", Mock(side_effect=OSError("the broker is down")))
     request = request_of(task, message)
-    with app.coord_link.client().lock(task.coord_options.gate_path(task.name, task.coord_key((text,), {}))):
+    with app.coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key((text,), {}))):
         outcome = build_tracer(task.name, task, app=app)(request["id"], (text,), {}, request)
     assert (outcome.info.state, runs) == (state, [])
     if acks_late:
         assert outcome.info.retval.requeue
         run(task, message, redelivered=True)
         assert runs == [text]
-
-
-@pytest.mark.parametrize(
-    ("options", "limit"), [(SingletonOptions(), 1), (LimitedOptions(limit=2), 2)], ids=["singleton", "limited"]
-)
-def test_gate_of_the_options_admits_as_many_runs_as_they_allow(app, options, limit):
-    client, path = app.coord_link.client(), options.gate_path("task", "key")
-    *admitted, refused = (options.gate(client, path, f"id-{number}", ((), {}), after_parked=False) for number in range(limit + 1))
-    assert all(each.take(0) for each in admitted)
-    assert refused.take(0) is None
-    assert [owner.label for owner in refused.holders()] == [f"id-{number}" for number in range(limit)]
-    assert not any(each.is_second() for each in admitted)
-
-
-def test_guard_of_a_run_is_an_alias_of_its_lock(app, runs):
-    @singleton_task(app, name="task", shared=False, bind=True)
-    def task(self):
-        runs.append((self.own_run.guard is self.own_run.lock, self.own_run.guard.grant is not None))
-
-    task.delay()
-    run(task, take(task))
-    assert runs == [(True, True)]
-
-
-def test_number_of_a_run_is_a_writable_alias_of_the_id_of_its_copies(app, runs):
-    @singleton_task(app, name="task", shared=False, bind=True)
-    def task(self):
-        own = self.own_run
-        runs.append((own.number, own.may_have_run_before))
-        own.number = "n1"
-        runs.append((own.number, own.id_of_copies, own.checked_number, own.may_have_run_before))
-
-    task.delay()
-    run(task, take(task))
-    assert runs == [(None, False), ("n1", "n1", "n1", True)]

@@ -24,7 +24,7 @@ def test_lock_is_released_whichever_call_of_the_plugin_is_interrupted(app):
 
     @singleton_task(app, bind=True, shared=False)
     def job(self, key):
-        grants.append(self.own_run.grant)
+        grants.append(self._own_run.grant)
 
     for position in itertools.count(1):
         job.after_return = lambda *_, **__: sys.settrace(interrupt)

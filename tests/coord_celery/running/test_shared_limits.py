@@ -137,7 +137,7 @@ def test_limit_has_a_plain_path_that_other_programs_can_lock():
 
 
 def test_rate_limit_can_be_given_per_day():
-    assert Limit("mail", rate_limit="864/d").starts_a_second == pytest.approx(0.01, rel=1e-5)
+    assert Limit("mail", rate_limit="864/d")._starts_a_second == pytest.approx(0.01, rel=1e-5)
 
 
 # --- running ---------------------------------------------------------------------------------------------------------------------
@@ -283,7 +283,7 @@ def test_on_full_applies_to_a_subtask_whose_running_parent_holds_the_same_limit(
 @pytest.mark.parametrize("ended", ["first", "second"])
 def test_task_is_not_skipped_because_of_a_holder_whose_result_is_known(app, make, client, options, ended):
     push = make(limited_task, "push", on_full="skip", **options)
-    path = push.limited.gate_path("push", "*") if "limit" in options else "/crm"
+    path = push.limited._gate_path("push", "*") if "limit" in options else "/crm"
     with client.semaphore(path, 2, label="first"), client.semaphore(path, 2, label="second"):
         app.backend.forget("first"), app.backend.forget("second")
         app.backend.mark_as_done(ended, None)

@@ -62,7 +62,7 @@ def test_cost_function_gets_the_models_of_a_pydantic_task(app):
 def test_tasks_that_share_a_name_may_have_different_costs(app):
     for cost in (1, 4, len):
         task = limited_task(app, name=f"ask {cost}", shared=False, limits=[Limit("tokens", limit=10, cost=cost)])(ask)
-        assert task.coord_class.has_functions == callable(cost)
+        assert task._coord_class.has_functions == callable(cost)
 
 
 def test_task_has_at_most_60_limits(app):

@@ -142,7 +142,7 @@ def test_dispatcher_skips_a_sent_task_only_if_its_message_is_lost(app, book, mon
         for number in (1, 2):
             book.delay(number)
             run_next(book)
-    turns, key = LostTurns(app, app.coord_link.client()), queue_key(book.guard.gate_path("book", "*"))
+    turns, key = LostTurns(app, app.coord_link.client()), queue_key(book.coord_options._gate_path("book", "*"))
     turns.record_sent(key, dispatch(app))
     if where != "in the queue":
         take(book)

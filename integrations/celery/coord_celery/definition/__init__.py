@@ -4,5 +4,4 @@
 - `call_key`: the key of a call.  `values`, `models`: how arguments become a part of it.
 - `parameters`, `wrappers`: find the arguments of a call by their names.
 - `needs`: the locks, permits and rates of a call, and the queue in which it waits for them.
-- `released`: what the released method `gate` of the options returns.
 """

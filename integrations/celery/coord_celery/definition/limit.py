@@ -26,7 +26,6 @@ from coord_celery.errors import CoordUnavailable
 from coord_celery.paths import NAME_BYTES_MAX, shared_path
 from coord_celery.setting_names import misconfigured
 from coord_core import errors
-from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.limiters import BURST_MAX, RATE_PER_MS_MAX
@@ -46,7 +45,6 @@ _PAUSE_FORMS = 'a duration such as 30 or "5m", an HTTP date, or a datetime with 
 _limits_by_app: "WeakKeyDictionary[Celery, dict[str, Sequence[Limit]]]" = WeakKeyDictionary()
 
 
-@released_names("root starts_a_second")
 @dataclass(frozen=True)
 class Limit:
     """A lock, a concurrency limit or a rate limit, shared by all tasks that have it in their `limits`.

@@ -15,10 +15,7 @@ from typing import Any, TypeAlias
 
 from coord_celery.definition.call_key import KeyFunction, template_fields
 from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, returned_rate, starts_a_second
-from coord_celery.definition.released import KeyLock, KeyPermit, RunLock
 from coord_celery.paths import lock_path, permits_path
-from coord_core import Client
-from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.protocol.locks import CLOSED_MS_MAX
 from coord_core.protocol.parking import WAITING_MAX
@@ -47,10 +44,6 @@ UNAVAILABLE_AT_RUN = ("retry", "fail")
 _Duration: TypeAlias = float | Any
 
 
-@released_names(
-    "check_against conflict cooldown_s faults gate gate_path is_over_at_start keeps_order key_names limit_of locks"
-    " merges_waiting parked_s starts_a_second starts_at_once waiting_at_limit_max waiting_max when_limit_is_full"
-)
 @dataclass(frozen=True, kw_only=True)
 class GuardOptions:
     """The options that singleton and limited tasks have in common.  Immutable; raises one `ValueError` that lists all errors."""
@@ -158,10 +151,6 @@ class GuardOptions:
         """Return the path of the lock or semaphore for this key."""
         raise NotImplementedError
 
-    def _gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
-        """Return the handle with which one run takes its lock or permit.  `after_parked`: waiting tasks go first."""
-        raise NotImplementedError
-
     @property
     def _starts_a_second(self) -> float:
         """How many runs of a key may start in a second; 0: any number, or a function decides (`_rate_of`)."""
@@ -195,7 +184,6 @@ class GuardOptions:
             yield f"max_waiting must be a number from 1 to {WAITING_MAX}, or None, not {self.max_waiting!r}"
 
 
-@released_names("is_free_while_running is_replaceable reserves")
 @dataclass(frozen=True, kw_only=True)
 class SingletonOptions(GuardOptions):
     """The options of a singleton task.
@@ -299,9 +287,6 @@ class SingletonOptions(GuardOptions):
     def _gate_path(self, task_name: str, key: str) -> str:
         return lock_path(task_name, key)
 
-    def _gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
-        return KeyLock(client.lock(path, label=task_id, after_parked=after_parked))
-
     def _faults(self) -> Iterable[str]:
         yield from _choice_errors("scope", self.scope, SCOPES)
         yield from _choice_errors("on_duplicate", self.on_duplicate, ON_DUPLICATE)
@@ -387,10 +372,6 @@ class LimitedOptions(GuardOptions):
 
     def _gate_path(self, task_name: str, key: str) -> str:
         return permits_path(task_name, key)
-
-    def _gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
-        limit = self._limit_of(call) or PERMITS_MAX
-        return KeyPermit(client.semaphore(path, limit, label=task_id, after_parked=after_parked, adjust=True), task_id)
 
     def _limit_of(self, call: Call) -> int | None:
         if self.limit is None:

@@ -84,8 +84,8 @@ _throttled_log = ThrottledLog()
 #: Names of the tasks for which a warning was logged because they call themselves.
 _warned_self_callers: set[str] = set()
 
-#: An option that `GuardedTask` adds to its calls, for `send_call`: whether to check for duplicates.
-RESERVES_OPTION = "coord_reserves"
+#: An option that `GuardedTask` adds to its calls, so that `send_call` finds the task even if the call has no `task_type`.
+GUARDED_OPTION = "coord_guarded"
 
 #: An option that `many.py` adds to a call: `send_call` returns the `PreparedCall`, and does not send it.
 PREPARE_OPTION = "coord_prepares"
@@ -154,27 +154,26 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
     only here, when the message is really sent.
     """
     send = functools.partial(send_task, name, args, kwargs, *more)
-    reserves = options.pop(RESERVES_OPTION, None)  # None: the call has not come through `GuardedTask`
+    is_guarded = options.pop(GUARDED_OPTION, False)
     only_prepares = options.pop(PREPARE_OPTION, False)
 
     task = options.get("task_type")
-    if not task and reserves is not None:
+    if not task and is_guarded:
         task = app.tasks.get(name)
     if task is None or not hasattr(task, "coord_options"):  # a plain task
         return send(**options)
 
     warn_of_guessed_key(task, args, kwargs)
     is_singleton = hasattr(task, "singleton")
-    checks_duplicates = is_singleton and reserves is not False
     if hides_key(task, options):
         warn_of_hidden_arguments(task)
-        may_wait = checks_duplicates and should_reserve(task, task._coord_link, options)
+        may_wait = is_singleton and should_reserve(task, task._coord_link, options)
         register_hidden_arguments(task, args, kwargs, options, may_wait=may_wait)
     if task.coord_options.limits:
         headers = options.get("headers") or {}
         options["headers"] = {**headers, **headers_from_caller(app.current_worker_task, task)}
 
-    if not checks_duplicates:
+    if not is_singleton:
         options["headers"] = fresh_headers(options.get("task_id"), options)
         return send(**options)
 

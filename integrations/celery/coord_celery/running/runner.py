@@ -41,7 +41,6 @@ from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.pool.watchdog import LOST_SIGNAL
 from coord_celery.running import admission, direct_calls, ending, finish, interruptions
 from coord_celery.running.decide import Action, fail
-from coord_celery.running.released import RunState
 from coord_celery.running.run_state import Guarded, Phase, Run, RunStack
 from coord_celery.setting_names import with_real_names
 from coord_core import errors
@@ -206,7 +205,7 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
 
 def _new_run(task: Guarded, task_id: str) -> Run:
     """Create the run of the task's current request, and make it the innermost run of this thread."""
-    run = RunState.of_request(task, task_id)
+    run = Run.of_request(task, task_id)
     if _runs.late_ends is not None and not _runs.stack:
         _runs.late_ends.callback(_release_if_interrupted, run)
     _runs.push(run)

@@ -16,7 +16,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar
 
 from celery import Celery, Task
 
@@ -44,14 +44,12 @@ from coord_celery.link import AppLink
 from coord_celery.messages import MONITORED_HEADER, TENANT_HEADER, WINDOW_HEADER
 from coord_celery.publishing.many import publish_many
 from coord_celery.publishing.monitored import is_monitored
-from coord_celery.publishing.publish import RESERVES_OPTION, is_in_apply_async
+from coord_celery.publishing.publish import GUARDED_OPTION, is_in_apply_async
 from coord_celery.publishing.status import StatusQuery, TaskStatus
 from coord_celery.running import ending, runner
-from coord_celery.running.released import RunState
 from coord_celery.running.run_state import Guarded, Run
 from coord_celery.task_message import queue_of
 from coord_celery.tasks import hooks
-from coord_core.aliases import released_names
 from coord_core.protocol.locks import LockParty
 
 _UNKNOWN: Any = object()
@@ -165,16 +163,12 @@ class Body:
         return functools.wraps(body)(wrapper)
 
 
-@released_names(
-    "call_body coord_class coord_limit_key coord_link coord_parameters key_of_run of_run own_run publish_unasked",
-    guard="coord_options",
-)
 class GuardedTask(Task):  # type: ignore[misc]
     """Common base class of singleton and limited tasks: both take a lock or a permit before the body runs."""
 
     abstract = True
 
-    # The current `RunState`, set only in the copy of the task that the body gets as `self`.  It is a slot, because that copy shares
+    # The current `Run`, set only in the copy of the task that the body gets as `self`.  It is a slot, because that copy shares
     # its `__dict__` with the registered task.
     __slots__ = ("_coord_run",)
 
@@ -346,7 +340,7 @@ class GuardedTask(Task):  # type: ignore[misc]
         # Celery passes the call to `app.send_task`, where `publishing.publish.send_call` checks for duplicates.
         token = is_in_apply_async.set(True)
         try:
-            return super().apply_async(args, kwargs, task_id=task_id, **{RESERVES_OPTION: True, **options})
+            return super().apply_async(args, kwargs, task_id=task_id, **{GUARDED_OPTION: True, **options})
         finally:
             is_in_apply_async.reset(token)
 
@@ -363,10 +357,6 @@ class GuardedTask(Task):  # type: ignore[misc]
         one that has failed.  The later ones were not sent, and keep no key reserved.
         """
         return publish_many(self, calls, GuardedTask)
-
-    def _publish_unasked(self, args: Any, kwargs: Any, **options: Any) -> Any:
-        """Publish as Celery does, without checking for duplicates."""
-        return super().apply_async(args, kwargs, **{**options, RESERVES_OPTION: False})
 
     def signature_from_request(
         self, request: Any = None, args: Any = None, kwargs: Any = None, queue: Any = None, **options: Any
@@ -400,10 +390,9 @@ class GuardedTask(Task):  # type: ignore[misc]
         return super().replace(sig)
 
     @property
-    def _own_run(self) -> RunState | None:
+    def _own_run(self) -> Run | None:
         """The run of this task in this thread, or the run that this `self` belongs to."""
-        run = runner.current(self) or getattr(self, "_coord_run", None)
-        return cast(RunState | None, run)
+        return runner.current(self) or getattr(self, "_coord_run", None)
 
     def _of_run(self, run: Run | None) -> Self:
         """Return the `self` for the body of one run.  It shares all attributes with this task, also those that the body sets."""
@@ -413,7 +402,6 @@ class GuardedTask(Task):  # type: ignore[misc]
         return task
 
 
-@released_names("tenant_of")
 class SingletonTask(GuardedTask):
     """Base class of singleton tasks, for use without `@singleton_task`.
 
