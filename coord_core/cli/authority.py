@@ -18,7 +18,7 @@ from coord_core.access.identity import CLIENT_URI, NODE_URI, CertificateNames, n
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.files import write
 from coord_core.config.issuing import CLOCK_SKEW, SigningKey, authority_certificate, issue, new_key, pem_of, pem_of_key
-from coord_core.config.text_files import why_wide
+from coord_core.config.text_files import Unreadable, read_text
 
 AUTHORITY_DAYS = 3650
 #: The validity of a node's certificate: the longest that all TLS clients accept.
@@ -88,17 +88,10 @@ class Authority:
 
     def _load_certificate_and_key(self) -> tuple[x509.Certificate, SigningKey]:
         try:
-            certificate = x509.load_pem_x509_certificate(self._certificate_file.read_bytes())
-            key = serialization.load_pem_private_key(self._key_file.read_bytes(), None)
-        except FileNotFoundError as error:
-            raise CommandFailed(
-                Exit.NOT_FOUND,
-                f"{error.filename} is missing: make a certificate authority with `coord tls init`, or give its --dir",
-            ) from error
+            certificate = x509.load_pem_x509_certificate(_read_pem(self._certificate_file))
+            key = serialization.load_pem_private_key(_read_pem(self._key_file), None)
         except (ValueError, TypeError) as error:
-            faults = [why_wide(file.read_bytes(), file) for file in (self._certificate_file, self._key_file)]
-            why = next(filter(None, faults), error)
-            raise CommandFailed(Exit.FAILED, f"the authority in {self._directory} cannot be read: {why}") from error
+            raise CommandFailed(Exit.FAILED, f"the authority in {self._directory} cannot be read: {error}") from error
         if not isinstance(key, SigningKey):
             raise CommandFailed(
                 Exit.USAGE, f"{self._key_file} is neither an RSA key nor an elliptic curve key, which this command needs"
@@ -112,6 +105,17 @@ class Authority:
                 "`coord tls init --dir`, and copy its ca.pem to all nodes and clients",
             )
         return certificate, key
+
+
+def _read_pem(file: Path) -> bytes:
+    """Return a file of the authority.  Raises `CommandFailed`."""
+    try:
+        return read_text(file).encode()
+    except Unreadable as error:
+        if isinstance(error.__cause__, FileNotFoundError):
+            advice = "make a certificate authority with `coord tls init`, or give its --dir"
+            raise CommandFailed(Exit.NOT_FOUND, f"{file} is missing: {advice}") from error
+        raise CommandFailed(Exit.FAILED, f"{file} cannot be read: {error}") from error
 
 
 def _read_certificate_names(file: Path) -> tuple[list[str], CertificateNames]:

@@ -18,6 +18,7 @@ The last hash is that of the newest token.  Tokens are long and random, so a fas
 
 import hashlib
 import json
+import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -26,7 +27,7 @@ from typing import Any, Final
 
 from coord_core.access import ROLES, Rights
 from coord_core.access.entries import EXPIRES_MS_MAX, NAMES_MAX, faults_of
-from coord_core.config.text_files import Unreadable, parse_toml, read_text
+from coord_core.config.text_files import Unreadable, read_text
 from coord_core.errors import InvalidConfig
 from coord_core.protocol.access import AccessEntry
 
@@ -82,8 +83,8 @@ def hash_of_entries(entries: Iterable[NamedToken]) -> str:
 def parse_access(text: str, path: Path) -> tuple[NamedToken, ...]:
     """Return the entries in the text of the file at `path`.  Raises `InvalidConfig` with all errors."""
     try:
-        table = parse_toml(text)
-    except Unreadable as error:
+        table = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
         raise _invalid_config_error([f"access_file {path} cannot be read: {error}"]) from error
     faults: list[str] = []
     if len(table) > NAMES_MAX:

@@ -9,6 +9,7 @@ The key of a setting is its section and the field's name without `_ms`; the valu
 import difflib
 import re
 import socket
+import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from operator import attrgetter
@@ -18,7 +19,7 @@ from typing import Any, Final
 from coord_core.config.model import LimitsConfig, RaftTimes, ServerConfig, SnapshotsConfig, StorageConfig, TlsConfig
 from coord_core.config.own_address import defaults_of, with_ports
 from coord_core.config.secret import SECRET
-from coord_core.config.text_files import Unreadable, parse_toml, read_text
+from coord_core.config.text_files import Unreadable, read_text
 from coord_core.config.validation import faults_of, refuse
 
 ENVIRONMENT_PREFIX: Final = "COORD_"
@@ -163,8 +164,8 @@ def _settings_from_file(path: Path | None, faults: list[str]) -> Iterator[tuple[
     if path is None:
         return
     try:
-        table = parse_toml(read_text(path))
-    except Unreadable as error:
+        table = tomllib.loads(read_text(path))
+    except (Unreadable, tomllib.TOMLDecodeError) as error:
         faults.append(f"{path} cannot be read: {error}")
         return
     for key, value in table.items():

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from coord_core.config.text_files import why_unreadable, why_wide
+from coord_core.config.text_files import Unreadable, read_text, why_unreadable
 
 #: The settings for a node's TLS files.  Error messages refer to the files by these names.
 OF_NODE = ("tls.cert", "tls.key", "tls.ca")
@@ -88,22 +88,32 @@ def tls_file_errors(
         try:
             load_pair(context, cert, key)
         except (OSError, ValueError) as error:
-            yield f"{of_cert} {cert} and {of_key} {key}: {_explain_load_error(error, Path(cert), Path(key))}"
+            why = f"{of_cert} {cert} and {of_key} {key}: {_explain_load_error(error, Path(cert), Path(key))}"
+            yield from [*_text_errors(of_cert, cert), *_text_errors(of_key, key)] or [why]
     unreadable = [*_read_errors(of_ca, ca)]
     yield from unreadable
     if ca and not unreadable:
         try:
             load_authorities(context, ca)
         except ssl.SSLError as error:
-            yield f"{of_ca} {ca} is not a file with certificates (PEM): {error.reason or error}"
+            why = f"{of_ca} {ca} is not a file with certificates (PEM): {error.reason or error}"
+            yield from [*_text_errors(of_ca, ca)] or [why]
 
 
 def _read_errors(name: str, path: str | Path | None) -> Iterator[str]:
     try:
-        if path and (fault := why_wide(Path(path).read_bytes(), path)):
-            yield f"{name} {path} cannot be read: {fault}"
+        if path:
+            Path(path).read_bytes()
     except OSError as error:
         yield f"{name} {path} cannot be read: {why_unreadable(error)}"
+
+
+def _text_errors(name: str, path: str | Path) -> Iterator[str]:
+    """Only for a file that OpenSSL has refused: it accepts any bytes around the PEM blocks."""
+    try:
+        read_text(path)
+    except Unreadable as error:
+        yield f"{name} {path} cannot be read as PEM: {error}"
 
 
 def _explain_load_error(error: Exception, cert: Path, key: Path) -> str:

@@ -1,22 +1,26 @@
 """Files as people save them: byte-order marks, line ends of Windows, and other encodings than UTF-8."""
 
 import codecs
+import io
 import os
 from collections.abc import Callable
 from pathlib import Path
 
+import click
 import pytest
 from celery import Celery
 from coord_celery.signing import Keyring, KeysUnusable
 
 from coord_core.access.entries import hash_of
 from coord_core.cli.access_file import changing
-from coord_core.cli.commands.bus import _parse_json
+from coord_core.cli.commands.bus import _read_stdin
+from coord_core.cli.main import run
 from coord_core.client.runtime.tls import tls_of
 from coord_core.client.token import read_tokens
 from coord_core.client.url import parse_url
 from coord_core.config import ServerConfig, file_errors, load_config
 from coord_core.config.access import read_access_file
+from coord_core.config.secret import new_secret
 from coord_core.errors import AuthenticationFailed, InvalidConfig
 from coord_core.server.auth.credentials import Credentials
 from tests.support.authority import Authority
@@ -30,23 +34,15 @@ SAVED: dict[str, Callable[[str], bytes]] = {
     "on Windows": lambda text: MARK + text.replace("\n", "\r\n").encode(),
     "on an old Mac": lambda text: text.replace("\n", "\r").encode(),
     "joined from two files": lambda text: b"\n".join(MARK + line for line in text.encode().split(b"\n")),
+    "joined without line ends": lambda text: b"".join(MARK + line for line in text.encode().split(b"\n")),
 }
-#: Encodings that must be refused, each with a part of the expected error message.  The message must be reported only once.
-REFUSED: dict[str, tuple[Callable[[str], bytes], str]] = {
-    "UTF-16": (
-        lambda text: text.encode("utf-16"),
-        "it is saved as UTF-16; save it as UTF-8 in your editor, or run: iconv -f UTF-16 ",
-    ),
-    "UTF-16 without a mark": (lambda text: text.encode("utf-16-le"), "it is saved as UTF-16LE; save it as UTF-8"),
-    "UTF-32": (lambda text: text.encode("utf-32"), "it is saved as UTF-32; save it as UTF-8"),
-    "Latin-1": (
-        lambda text: ("# caf\xe9\n" + text).encode("latin-1"),
-        "line 1 is not in UTF-8, but probably in Latin-1 (Windows-1252); save it as UTF-8",
-    ),
-    "mixed": (
-        lambda text: "# café ".encode() + b"\xe9\n" + text.encode(),
-        "line 1 has a character that is not in UTF-8, as the oth",
-    ),
+#: Encodings that must be refused.
+REFUSED: dict[str, Callable[[str], bytes]] = {
+    "UTF-16": lambda text: text.encode("utf-16"),
+    "UTF-16 without a mark": lambda text: text.encode("utf-16-le"),
+    "UTF-16 after UTF-8": lambda text: text.encode() + text.encode("utf-16-le"),
+    "UTF-32": lambda text: text.encode("utf-32"),
+    "Latin-1": lambda text: ("# caf\xe9\n" + text).encode("latin-1"),
 }
 SETTINGS = 'name = "n1"\ndata_dir = "d"\n[raft]\nheartbeat = "100ms"\n'
 ACCESS = f'[worker]\nrole = "use"\nhashes = ["{hash_of(KEYS[0])}"]\n'
@@ -69,6 +65,10 @@ def test_every_text_file_is_read_however_it_is_saved(file: Path, how: str) -> No
     assert tuple(token.text for token in read_tokens(str(file))) == KEYS
     assert _signing_keys(file) == KEYS
 
+    secrets = (new_secret(), new_secret())
+    file.write_bytes(SAVED[how]("\n".join(secrets)))
+    assert ServerConfig(secret_file=file).secrets() == secrets
+
     file.write_bytes(SAVED[how](ACCESS))
     (entry,) = read_access_file(file)
     assert entry.rights.name == "worker"
@@ -84,41 +84,40 @@ def _signing_keys(file: Path) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("how", REFUSED)
-def test_file_in_an_unsupported_encoding_is_refused_with_one_error_message(file: Path, how: str) -> None:
-    """The message names the encoding and what to do.  It does not mention settings that are in the file."""
-    save, expected = REFUSED[how]
-    file.write_bytes(save(SETTINGS))
-    with pytest.raises(InvalidConfig) as of_settings:
-        load_config(file)
-    (fault,) = of_settings.value.details["faults"]
-    assert fault.startswith(f"{file} cannot be read: {expected}")
-
-    file.write_bytes(save("\n".join(KEYS)))
-    (fault,) = file_errors(ServerConfig(token_file=file))
-    assert f"cannot be read: {expected}" in fault
-    with pytest.raises(AuthenticationFailed) as of_client:
-        read_tokens(str(file))
-    with pytest.raises(KeysUnusable) as of_celery:
-        _signing_keys(file)
-    for error in (of_client.value, of_celery.value):
-        assert f"cannot be read: {expected}" in str(error)
-        assert KEYS[0] not in f"{error!r} {error.__context__!r}"
-
-    file.write_bytes(save(ACCESS))
-    with pytest.raises(InvalidConfig) as of_access:
-        read_access_file(file)
-    assert f"cannot be read: {expected}" in of_access.value.message
+@pytest.mark.parametrize(
+    "read",
+    [
+        load_config,
+        read_access_file,
+        _signing_keys,
+        lambda file: read_tokens(str(file)),
+        lambda file: ServerConfig(token_file=file).tokens(),
+        lambda file: ServerConfig(secret_file=file).secrets(),
+        lambda file: ServerConfig(engine_file=file).engine_url(),
+    ],
+    ids=["settings", "access", "signing keys", "client's token", "node's token", "secret", "engine"],
+)
+def test_file_that_is_not_utf_8_is_named_and_its_text_is_not_shown(file, read, how):
+    file.write_bytes(REFUSED[how](KEYS[0] + "\n"))
+    with pytest.raises((InvalidConfig, AuthenticationFailed, KeysUnusable)) as caught:
+        read(file)
+    error = caught.value
+    assert str(error).endswith(f"{file} cannot be read: it is not UTF-8 text")
+    while error is not None:
+        assert KEYS[0] not in repr(error).replace("\\x00", "")
+        error = error.__context__
 
 
-def test_lookalike_character_is_named_in_the_error(file: Path) -> None:
-    """Such characters are copied from a web page or a word processor."""
-    for line, name in (("name = “n1”", "left double quotation mark"), ("name =\xa0'n1'", "no-break space")):
-        file.write_text(f"data_dir = 'd'\n{line}\n", encoding="utf-8")
-        with pytest.raises(InvalidConfig) as caught:
-            load_config(file)
-        (fault,) = caught.value.details["faults"]
-        assert "line 2" in fault
-        assert fault.endswith(f"there is a {name}")
+def test_signing_key_in_place_of_its_file_is_not_shown():
+    with pytest.raises(KeysUnusable, match="coord_signing_key_file cannot be read: No such file"):
+        _signing_keys(KEYS[0])
+
+
+def test_invalid_toml_is_refused_with_its_line(file):
+    file.write_text("data_dir = 'd'\nname = “n1”\n", encoding="utf-8")
+    for read in (load_config, read_access_file):
+        with pytest.raises(InvalidConfig, match=rf"{file} cannot be read: .*line 2, column 8"):
+            read(file)
 
 
 @pytest.mark.parametrize("how", ["with a byte-order mark", "on Windows"])
@@ -149,15 +148,38 @@ def test_certificates_and_keys_are_read_however_they_are_saved(tmp_path: Path, h
         assert len(os.listdir("/proc/self/fd")) == before, "no copy stays open"
 
 
-def test_a_certificate_in_utf_16_is_refused_with_its_encoding(tmp_path: Path) -> None:
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+@pytest.mark.parametrize("setting", ["cert", "key", "ca"])
+def test_pem_file_in_utf_16_is_refused(tmp_path, setting, encoding):
     """PowerShell writes UTF-16 with `>`."""
     tls = Authority(tmp_path / "ours").issue("n1")
-    assert tls.cert is not None
-    tls.cert.write_bytes(tls.cert.read_text().encode("utf-16"))
-    (fault,) = file_errors(ServerConfig(name="n1", token=KEYS[0], tls=tls))
-    assert fault.startswith(f"tls.cert {tls.cert} cannot be read: it is saved as UTF-16; save it as UTF-8")
+    file = getattr(tls, setting)
+    file.write_bytes(file.read_text().encode(encoding))
+    faults = file_errors(ServerConfig(name="n1", token=KEYS[0], tls=tls))
+    assert faults == [f"tls.{setting} {file} cannot be read as PEM: it is not UTF-8 text"]
 
 
-def test_bus_message_from_a_file_may_have_a_byte_order_mark() -> None:
+def test_certificate_may_have_a_comment_in_another_encoding(tmp_path):
+    tls = Authority(tmp_path / "ours").issue("n1")
+    tls.cert.write_bytes(b"friendlyName: caf\xe9\n" + tls.cert.read_bytes())
+    assert file_errors(ServerConfig(name="n1", token=KEYS[0], tls=tls)) == []
+
+
+def test_authority_may_have_a_byte_order_mark_but_must_be_utf_8(tmp_path, capsys):
+    assert run(["tls", "init", "--dir", str(tmp_path)]) == 0
+    file = tmp_path / "ca.pem"
+    text = file.read_text()
+    file.write_bytes(SAVED["on Windows"](text))
+    assert run(["tls", "client", "--dir", str(tmp_path), "n1"]) == 0
+    file.write_bytes(text.encode("utf-16"))
+    assert run(["tls", "client", "--dir", str(tmp_path), "n2"]) == 1
+    assert f"{file} cannot be read: it is not UTF-8 text" in capsys.readouterr().err
+
+
+def test_bus_message_from_a_file_may_have_a_byte_order_mark_but_must_be_utf_8(monkeypatch):
     """`coord bus send --json NAME ADDRESS - < FILE`."""
-    assert _parse_json("\ufeff[1]\r\n") == [1]
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(MARK + b"[1]")))
+    assert _read_stdin() == "[1]"
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO("[1]".encode("utf-16"))))
+    with pytest.raises(click.UsageError, match="not UTF-8"):
+        _read_stdin()

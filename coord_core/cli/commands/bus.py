@@ -73,7 +73,7 @@ def send(settings: Settings, name: str, address: str, message: str, is_json: boo
 
     Exit code 3: nobody has received the message.
     """
-    text = sys.stdin.read() if message == "-" else message
+    text = _read_stdin() if message == "-" else message
     content = _parse_json(text) if is_json else text
     client = client_of(settings)
     producer = client.bus(name).producer(address)
@@ -151,9 +151,16 @@ def _instance_row(instance: "BusInstance") -> dict[str, Any]:
     return {"endpoint": instance.endpoint, "who": owner_text(instance.owner), "addresses": ", ".join(instance.consumers)}
 
 
+def _read_stdin() -> str:
+    try:
+        return sys.stdin.buffer.read().decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise click.UsageError("standard input is not UTF-8 text") from None
+
+
 def _parse_json(text: str) -> Any:
     try:
-        return json.loads(text.removeprefix("\ufeff"))  # strip the byte-order mark that a file may start with
+        return json.loads(text)
     except ValueError as error:
         raise click.UsageError(f"the message is not valid JSON: {error}") from None
     except RecursionError:

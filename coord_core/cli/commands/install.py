@@ -184,7 +184,7 @@ def _check_stdin(settings: Settings, config: "ServerConfig") -> None:
 
     if (text := _peek_stdin()) is None:
         settings.note(f"coord: stdin is not read, because nothing has come within {_STDIN_S_MAX:g} s")
-    elif re.match(r"\S*(secret-|[0-9a-f]{32})", text := without_comments(text.removeprefix("\ufeff"))):
+    elif re.match(r"\S*(secret-|[0-9a-f]{32})", text := without_comments(text)):
         found = set(re.findall(r"coord-secret-\w*", text))
         if not found or not found <= set(config.secrets()):
             advice = "to replace the node's secret, give all settings again, with --force"
@@ -212,7 +212,7 @@ def _peek_stdin() -> str | None:
                 data = connection.recv(_STDIN_BYTES_MAX, socket.MSG_PEEK)
         else:
             data = os.pread(source, _STDIN_BYTES_MAX, os.lseek(source, 0, os.SEEK_CUR))
-        return data.decode(errors="replace")
+        return data.decode("utf-8-sig", errors="replace")
     return ""
 
 
@@ -253,13 +253,13 @@ def _read_or_prompt_secret(*, asks_again: bool) -> str:
     from coord_core.cli.own_node import CONFIG_FILE
 
     file = CONFIG_FILE.with_name("secret")
-    present = file.read_text(errors="replace") if file.exists() else ""
+    present = file.read_text("utf-8-sig", errors="replace") if file.exists() else ""
     if present and not asks_again:
         return present
     if sys.stdin.isatty():
         question = f"COORD_SECRET from `coord init`{' (Enter keeps the present one)' if present else ''}"
         return str(click.prompt(question, default=present or None, show_default=False, hide_input=True, err=True))
-    if text := sys.stdin.read() or present:
+    if text := sys.stdin.buffer.read().decode("utf-8-sig", errors="replace") or present:
         return text
     raise CommandFailed(
         Exit.USAGE, "the cluster's secret is missing: set COORD_SECRET, or write it to stdin; `coord init` makes one"

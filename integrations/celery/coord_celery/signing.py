@@ -11,6 +11,7 @@ Without a key nothing is signed, and nothing is checked.
 
 import hmac
 import logging
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -96,7 +97,9 @@ def _read_keys(conf: Any) -> tuple[str, ...]:
     try:
         return tokens_in(read_text(file)) or ("",)
     except Unreadable as error:
-        raise KeysUnusable(with_real_names(f"coord: coord_signing_key_file cannot be read: {error}", conf)) from error
+        # If there is no such file, the setting may hold the key itself by mistake.
+        shown = f" {file}" if os.path.exists(file) else ""
+        raise KeysUnusable(f"coord: {real_name(conf, 'coord_signing_key_file')}{shown} cannot be read: {error}") from error
 
 
 def _key_errors(keys: tuple[Any, ...]) -> Iterator[str]:

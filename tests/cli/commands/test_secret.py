@@ -55,7 +55,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, 
     monkeypatch.setattr(install, "_restart_service", lambda *_: ran.append(("restart",)))
     monkeypatch.setattr(install, "_check_node", lambda *_: "")
     monkeypatch.setattr("coord_core.cli.target.ask_addresses", lambda *_: ClusterReport(()))
-    monkeypatch.setattr("sys.stdin", io.StringIO(""))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
     return ran
 
 
@@ -251,7 +251,7 @@ def test_secret_is_not_shown(coord, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_install_writes_the_service_files_and_puts_secrets_into_private_files(coord, machine, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("COORD_ENGINE", "postgresql://app:passw0rd@db/app")
-    monkeypatch.setattr("sys.stdin", io.StringIO(f"COORD_SECRET={A}\r\n"))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(f"COORD_SECRET={A}\r\n".encode())))
     (tmp_path / "tokens.toml").write_text("# end\n")
     (tmp_path / "token").write_text("a program's, which must not become the cluster's")
     monkeypatch.setenv("COORD_TOKEN_FILE", "token")
@@ -295,7 +295,7 @@ def test_install_changes_nothing_on_error_and_overwrites_only_with_force(coord, 
 
 @pytest.fixture
 def installed(coord, machine, monkeypatch) -> None:
-    monkeypatch.setattr("sys.stdin", io.StringIO(A))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(A.encode())))
     coord("install", "--nodes", "h1")
     machine.clear()
 
