@@ -196,10 +196,10 @@ def _settings_from_flags(flags: Mapping[str, object]) -> Iterator[tuple[str, str
 
 
 def _suggest_setting(key: str) -> str:
-    near = difflib.get_close_matches(key, OPTIONS, n=1, cutoff=0.5)
-    if not near:
-        near = [known for known in OPTIONS if known.rpartition(".")[2] == key.rpartition(".")[2]]
-    return f"; did you mean {near[0]}?" if near else f" (known: {', '.join(OPTIONS)})"
+    # A setting may be given without its section.
+    full_keys = {known.rpartition(".")[2]: known for known in OPTIONS} | {known: known for known in OPTIONS}
+    near = difflib.get_close_matches(key, full_keys, n=1, cutoff=0.5)
+    return f"; did you mean {full_keys[near[0]]}?" if near else f" (known: {', '.join(OPTIONS)})"
 
 
 def _expand_placeholders(given: Mapping[str, tuple[str, object]], *, name_by_default: bool = True) -> dict[str, tuple[str, object]]:

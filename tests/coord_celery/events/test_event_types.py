@@ -32,6 +32,8 @@ def warning_for(event_type):
         *[(each, "'task-succeeded'") for each in ("task-success", "task-sucess", "task-succeed", "task-postrun")],
         *[(each, "patterns") for each in ("task-*", "task.#", "*-failed", "task-failed,task-revoked")],
         *[(each, "never reaches the topic") for each in ("task-sent", "worker-heartbeat", "task_sent", "heartbeat_sent")],
+        ("task-fialed", "'task-failed'"),
+        ("task-recieved", "'task-received'"),
         ("task-retry", "'task-retried'"),
         ("task-prerun", "'task-started'"),
         ("task-canceled", "'task-cancelled'"),

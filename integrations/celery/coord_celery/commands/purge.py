@@ -85,9 +85,10 @@ def _check_names(kind: str, names: frozenset[str] | None, *, known: set[str]) ->
         return
     name = min(names - known)
     text = f"the app has no {kind} {name!r}, and no waiting call names it"
-    similar = [each for each in sorted(known) if each.endswith(f".{name}")] + get_close_matches(name, known)
-    if similar:
-        text += f"; did you mean {similar[0]!r}?"
+    # A task's name may be given without its module.
+    full_names = {spelling: each for each in sorted(known) for spelling in (each, each.rpartition(".")[2])}
+    if similar := get_close_matches(name, full_names, n=1):
+        text += f"; did you mean {full_names[similar[0]]!r}?"
     raise click.ClickException(escaped(text))
 
 

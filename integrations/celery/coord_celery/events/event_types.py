@@ -6,7 +6,7 @@ Rule: an app may have types of its own.  So no type is refused, and an unknown t
 import logging
 import re
 from collections.abc import Iterable
-from difflib import SequenceMatcher
+from difflib import get_close_matches
 
 from coord_celery.events.details import DUPLICATE, IGNORED, PARKED
 from coord_celery.events.records import GAP
@@ -16,12 +16,12 @@ logger = logging.getLogger("coord.celery")
 #: Matches all event types.
 ANY = "*"
 
-#: The types of Celery and of the plugin, each with the signals, states and verbs that are mistaken for it.
+#: The types of Celery and of the plugin, each with the signals, states, verbs and spellings that are mistaken for it.
 _KNOWN_TYPES = {
     "task-sent": ("before-task-publish", "after-task-publish", "task-send"),
     "task-received": (),
     "task-started": ("task-prerun", "task-start", "task-starting"),
-    "task-succeeded": ("task-success", "task-successful", "task-succeed", "task-postrun"),
+    "task-succeeded": ("task-success", "task-successful", "task-succeed", "task-succeded", "task-postrun"),
     "task-failed": ("task-failure", "task-fail", "task-error", "task-internal-error", "task-unknown", "task-postrun"),
     "task-retried": ("task-retry", "task-retrying"),
     "task-rejected": ("task-reject",),
@@ -41,8 +41,8 @@ _KNOWN_TYPES = {
 #: The types that never reach the topic, and what to use instead.
 _UNRECORDED = {"task-sent": "'task-received'", "worker-heartbeat": "'worker-online' and 'worker-offline'"}
 
-#: A word counts as misspelt above this similarity.
-_MISSPELLING_CUTOFF = 0.8
+#: Minimum similarity at which a type counts as misspelt.
+_MISSPELLING_CUTOFF = 0.82
 
 
 def warn_of_mistaken_types(types: Iterable[object], owner: str) -> None:
@@ -62,10 +62,7 @@ def _problem_of(event_type: str) -> str | None:
     if re.search(r"[*#?|,]", event_type):
         return f"is compared as it is, without patterns or lists: give each type separately, or {ANY!r} for all"
 
-    similar = []
-    for known, other_names in _KNOWN_TYPES.items():
-        if any(_resembles(event_type, name) for name in (known, *other_names)):
-            similar.append(known)
+    similar = _similar_types(event_type)
     if not similar:
         return None
     if similar[0] in _UNRECORDED:
@@ -73,24 +70,18 @@ def _problem_of(event_type: str) -> str | None:
     return f"is not one of Celery's; did you mean {' or '.join(map(repr, similar))}?"
 
 
-def _resembles(event_type: str, name: str) -> bool:
-    """Return whether a type differs from the name only in case and separators, by a missing "task-", or by typos."""
-    words = re.findall(r"[^\W_]+", event_type.lower())
-    if "".join(words) in (name.replace("-", ""), name.removeprefix("task-")):
-        return True
+def _similar_types(event_type: str) -> list[str]:
+    """Return the known types that were probably meant."""
+    given = _normalize(event_type)
+    candidates: dict[str, list[str]] = {}
+    for known, other_names in _KNOWN_TYPES.items():
+        for name in map(_normalize, (known, *other_names)):
+            if name[0] == given[:1] and abs(len(name) - len(given)) <= 1:  # "mailed" is not "failed", nor "retrieved" "retried"
+                candidates.setdefault(name, []).append(known)
+    matches = get_close_matches(given, candidates, n=1, cutoff=_MISSPELLING_CUTOFF)
+    return candidates[matches[0]] if matches else []
 
-    # Compare word by word, because a common prefix would make all types similar.
-    known_words = name.split("-")
-    if len(words) != len(known_words):
-        return False
-    return all(map(_is_spelling_of, words, known_words))
 
-
-def _is_spelling_of(word: str, known: str) -> bool:
-    if sorted(word) == sorted(known):
-        return True
-    if word[0] != known[0]:  # "mailed" is not "failed"
-        return False
-    if abs(len(word) - len(known)) > 1:  # "retrieved" is not "retried"
-        return False
-    return SequenceMatcher(a=word, b=known).ratio() > _MISSPELLING_CUTOFF
+def _normalize(event_type: str) -> str:
+    """Remove case, separators and the prefix "task", which would make all types similar."""
+    return re.sub(r"^task(s\b)?|[\W_]", "", event_type.lower())
