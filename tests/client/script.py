@@ -4,6 +4,7 @@ import random
 from typing import Any
 
 from coord_core.client.session.session import CallId, ClientEffects, ClientSession, SessionConfig, SessionState
+from coord_core.machine import VERSION_MAX
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import OpenSession
 from coord_core.protocol.locks import LockAcquire, LockRelease
@@ -34,6 +35,12 @@ TTL_MS = 15_000
 MARGIN_MS = 150 + 20
 #: The interval between keep-alives.
 KEEP_ALIVE_MS = 2_500
+
+
+def make_welcome(node: str, members: tuple[Member, ...], leader: str, **fields: Any) -> Welcome:
+    """Return the `Welcome` of a node of this release, with other `fields` if given."""
+    usual = {"version": 1, "cluster_id": "cluster", "machine_version": VERSION_MAX, "known_version": VERSION_MAX}
+    return Welcome(node=node, members=members, leader=leader, **usual | fields)
 
 
 class Script:
@@ -104,7 +111,7 @@ class Script:
 
     def welcome(self, leader: str, **fields: Any) -> list[ClientMessage]:
         node = next(member.name for member in MEMBERS if member.client_address == self.at)
-        return self.deliver(Welcome(1, "cluster", node, MEMBERS, leader, **fields))
+        return self.deliver(make_welcome(node, MEMBERS, leader, **fields))
 
     def connect(self, **fields: Any) -> list[ClientMessage]:
         """Connect to a node, which leads; return what is sent to it first."""

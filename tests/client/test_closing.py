@@ -47,7 +47,7 @@ async def holder(shell: Shell, client: Any, kind: str) -> Callable[[], Any]:
 HELD = ("lock", "reentrant lock", "semaphore", "reader", "candidacy", "member")
 #: Calls that the cluster answers at once, and their results.
 CALLS: dict[str, tuple[Callable[[Any], Any], object]] = {
-    "set": (lambda client: lambda: client.value("/x").set(b"1"), 2),
+    "set": (lambda client: lambda: client.value("/x").set(b"1"), 3),
     "get": (lambda client: client.value("/x").get, None),
     "add": (lambda client: client.counter("/x").add, 1),
     "create": (lambda client: client.topic("/x").create, True),

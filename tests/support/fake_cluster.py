@@ -1,30 +1,36 @@
 """A cluster in one loop, for tests of the client: real sockets and the real state machine, without consensus.
 
-Every node serves the same state machine.  The leader responds, and the others redirect.  Tests make it misbehave: `hold` (never
-respond), `delay` (respond later), `busy` (refuse the next commands), `kill` and `start` (a node), `lead` (another leader), `expire`
-(a session).
+Every node serves the same state machine, at its latest version.  The leader responds, and the others redirect.  A real
+`LeaderState` answers keep-alives, but no lease ends by itself.  The nodes push no events, and read no stored messages.
+
+Tests make the cluster misbehave: `holds` (never respond), `delay` (respond later), `busy` (refuse the next commands), `kill` and
+`start` (a node), `lead` (another leader), `expire` (a session).
 """
 
 import asyncio
 import socket
+import time
+import uuid
 import weakref
 from contextlib import ExitStack
 from functools import cache
+from itertools import count
 from typing import cast
 
-from coord_core.machine.machine import Machine
-from coord_core.protocol.commands import ExpireSession, Tick
+from coord_core import __version__
+from coord_core.machine import VERSION_MAX, Machine
+from coord_core.protocol.commands import ExpireSession, SetMachineVersion, Tick
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
     CLIENT_FRAME_BYTES_MAX,
     MAGIC,
+    PROTOCOL_VERSION_MAX,
     Acknowledge,
     Ask,
     Follow,
     GetStatus,
     Hello,
     KeepAlive,
-    KeptAlive,
     NodeStatus,
     Redirect,
     Refused,
@@ -34,10 +40,14 @@ from coord_core.protocol.messages import (
     Told,
     Welcome,
 )
-from coord_core.protocol.results import Failed
+from coord_core.protocol.results import DetachedOpened, Failed, SessionOpened
 from coord_core.protocol.unions import Call, Command, Result
+from coord_core.replica.leader_state import LeaderState
+from coord_core.replica.pending_requests import Origin
+from coord_core.replica.reads import Reads, Renewal
+from coord_core.replica.work import Work
 from coord_core.server.ports import reserve
-from coord_core.types import AttachmentId, LogIndex, NodeId, RequestNumber, SessionId
+from coord_core.types import AttachmentId, LogIndex, NodeId, RequestNumber, SessionId, Term
 from coord_core.wire.codec import decode_client, decode_command, encode_messages
 from coord_core.wire.frames import FrameParser
 
@@ -46,6 +56,7 @@ from coord_core.wire.frames import FrameParser
 TIMEOUT_S = 45.0
 
 _reserved = ExitStack()
+_connection_numbers = count(1)
 
 
 @cache
@@ -59,10 +70,15 @@ def refusing_address() -> str:
 class FakeCluster:
     def __init__(self, size: int = 1, token: str = "") -> None:
         self.machine = Machine()
+        self.machine.apply(LogIndex(1), 0, SetMachineVersion(VERSION_MAX))
+        #: The numbers of the open connections.
+        self.connections: set[int] = set()
+        work = Work()
+        self.leader_state = LeaderState(Term(1), self.machine, Reads(work), work, 0, 0, connections=self.connections)
         self.token = token
         self.nodes = [Node(self, number) for number in range(1, size + 1)]
         self.leader: Node | None = self.nodes[0]
-        #: Commands in the order in which they were applied.
+        #: The commands since the start, in the order in which they were applied.
         self.log: list[Command] = []
         #: Number of upcoming calls that are refused with Busy.
         self.busy = 0
@@ -95,7 +111,7 @@ class FakeCluster:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        return tuple(Member(NodeId(node.number), node.name, "", node.address, "") for node in self.nodes)
+        return tuple(Member(NodeId(node.number), node.name, "", node.address, "", VERSION_MAX) for node in self.nodes)
 
     @property
     def calls(self) -> list[Call]:
@@ -134,8 +150,17 @@ class FakeCluster:
 
     def apply(self, command: Command) -> Result | None:
         self.log.append(command)
-        index = LogIndex(len(self.log))
-        applied = self.machine.apply(index, self.now_ms(), command)
+        now_ms = self.now_ms()
+        applied = self.machine.apply(LogIndex(self.machine.index + 1), now_ms, command)
+        if applied.effects is not None:
+            for session in applied.effects.leased:
+                self.leader_state.leased(session, now_ms)
+            for session in applied.effects.revoked:
+                self.leader_state.revoked(session, now_ms)
+            for session in applied.effects.dismissed:
+                self.leader_state.dismiss(session)
+            for session in applied.effects.closed:
+                self.leader_state.closed(session)
         for attachment, request, result in applied.replies:
             peer, seq = self._waiting.pop((attachment, request), (None, 0))
             if peer is not None:
@@ -161,6 +186,8 @@ class FakeCluster:
         if isinstance(command, Call):
             self._waiting[command.attachment, command.request] = (peer, seq)
         result = self.apply(command)
+        if isinstance(result, SessionOpened | DetachedOpened):
+            self.leader_state.heard(result.session, peer.number)
         if result is not None:
             if isinstance(command, Call):
                 self._waiting.pop((command.attachment, command.request), None)
@@ -175,12 +202,17 @@ class Node:
         self.cluster = cluster
         self.number = number
         self.name = f"n{number}"
+        self.process_id = uuid.uuid4().hex
         # The port stays reserved while the node is down, because other tests take free ports all the time.
         kept = reserve("127.0.0.1")
         weakref.finalize(self, kept.close)
         self.address = f"127.0.0.1:{kept.getsockname()[1]}"
         self.peers: set[Peer] = set()
         self._server: asyncio.Server | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._server is not None
 
     async def start(self) -> None:
         self._server = await asyncio.get_running_loop().create_server(lambda: Peer(self), *self.address.split(":"))
@@ -205,14 +237,17 @@ class Peer(asyncio.Protocol):
     def __init__(self, node: Node) -> None:
         self.node = node
         self.cluster = node.cluster
+        self.number = next(_connection_numbers)
         self.frames = FrameParser(CLIENT_FRAME_BYTES_MAX, magic=MAGIC)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.node.peers.add(self)
+        self.cluster.connections.add(self.number)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.node.peers.discard(self)
+        self.cluster.connections.discard(self.number)
 
     def send_message(self, message: ServerMessage) -> None:
         if self.cluster.delayed is not None:
@@ -235,7 +270,7 @@ class Peer(asyncio.Protocol):
             elif isinstance(message, Submit):
                 self.cluster.submit(self, message.seq, decode_command(bytes(message.command)))
             elif isinstance(message, Ask):
-                self.send_message(Told(message.seq, self.cluster.machine.query(message.query)))
+                self._on_ask(message)
             elif isinstance(message, KeepAlive):
                 self._on_keep_alive(message)
 
@@ -246,21 +281,59 @@ class Peer(asyncio.Protocol):
             self.transport.close()
             return
         leader = cluster.leader.address if cluster.leader else ""
-        self.send_message(Welcome(1, "the-cluster", self.node.name, cluster.members, leader))
+        self.send_message(
+            Welcome(
+                PROTOCOL_VERSION_MAX,
+                "the-cluster",
+                self.node.name,
+                cluster.members,
+                leader,
+                machine_version=cluster.machine.version,
+                known_version=VERSION_MAX,
+                process_id=self.node.process_id,
+            )
+        )
+
+    def _on_ask(self, ask: Ask) -> None:
+        now_ms = self.cluster.now_ms()
+        answer = self.cluster.machine.query(ask.query, now_ms)
+        self.send_message(Told(ask.seq, self.cluster.leader_state.with_leases(ask.query, answer, now_ms)))
 
     def _on_keep_alive(self, message: KeepAlive) -> None:
-        view = self.cluster.machine.session(message.session)
-        if view is None:
-            self.send_message(Reply(message.seq, Failed("SessionExpired", f"session {message.session} is gone", {})))
-        else:
-            self.send_message(KeptAlive(message.seq, view.ttl_ms))
+        origin = Origin(self.number, message.seq)
+        renewal = Renewal(
+            origin, message.session, message.generation, attachment=message.attachment, acknowledged=message.acknowledged
+        )
+        answer = self.cluster.leader_state.renew(renewal, self.cluster.now_ms())
+        assert answer is not None
+        self.send_message(answer)
 
     def _send_status(self, seq: int) -> None:
-        cluster = self.cluster
-        role = "leader" if cluster.leader is self.node else "follower"
-        leader = cluster.leader.address if cluster.leader else ""
-        last = len(cluster.log)
-        sessions = cluster.machine.session_count()
-        self.send_message(
-            NodeStatus(seq, "the-cluster", self.node.name, role, 1, leader, last, last, last, sessions, cluster.members, "test"),
+        cluster, node = self.cluster, self.node
+        is_leader = cluster.leader is node
+        last = cluster.machine.index
+        status = NodeStatus(
+            seq=seq,
+            cluster_id="the-cluster",
+            node=node.name,
+            role="leader" if is_leader else "follower",
+            term=1,
+            leader=cluster.leader.address if cluster.leader else "",
+            commit_index=last,
+            applied_index=last,
+            last_index=last,
+            sessions=cluster.machine.session_count(),
+            members=cluster.members,
+            version=__version__,
+            connections=len(node.peers),
+            voters=tuple(member.node_id for member in cluster.members),
+            matched={member.node_id: last for member in cluster.members} if is_leader else {},
+            machine_version=cluster.machine.version,
+            known_version=VERSION_MAX,
+            access_file="none",
+            clock_ms=round(time.time() * 1000),
+            heard=tuple(other.name for other in cluster.nodes if other is not node and other.is_running) if is_leader else None,
+            process_id=node.process_id,
+            client_address=node.address,
         )
+        self.send_message(status)

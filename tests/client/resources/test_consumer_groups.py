@@ -13,7 +13,6 @@ import pytest
 import coord_core
 from coord_core import NotFound, SessionExpired
 from coord_core.client.resources.consumer_group import ConsumerGroup
-from coord_core.protocol.topics import TopicState
 from coord_core.system.clocks import clock_ms
 from tests.client.child_processes import in_child
 from tests.client.memory_node import in_memory
@@ -167,15 +166,15 @@ async def test_claiming_a_consumer_group_fails_if_the_session_is_lost_midway(
     """The next session stores the start, but has claimed nothing: two processes would consume the group."""
     client = shell.connect(fake.addresses)
     await client.topic("/orders").create()
-    look = ConsumerGroup._fetch_state
+    commit = ConsumerGroup.commit
 
-    async def lose_session(group: ConsumerGroup) -> TopicState:
+    async def lose_session(group: ConsumerGroup, offset: int) -> int:
         fake.expire(client.session.session_id)
         with pytest.raises(SessionExpired):
             await client.value("/v").set(b"")
-        return await look(group)
+        return await commit(group, offset)
 
-    monkeypatch.setattr(ConsumerGroup, "_fetch_state", lose_session)
+    monkeypatch.setattr(ConsumerGroup, "commit", lose_session)
     with pytest.raises(SessionExpired, match="claim the group again"):
         await client.topic("/orders").claim("billing", from_="latest")
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coord_core import InvalidRequest, LockLost, LostError, NotHolder, RateLimiter, UnsupportedVersion, WrongType
+from coord_core import InvalidRequest, LockLost, LostError, NotHolder, RateLimiter, WrongType
 from coord_core.client.resources.limiter import AsyncRateLimiter, parse_rate
 from coord_core.protocol.locks import LISTED_KINDS, ListCursor
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell
@@ -124,15 +124,6 @@ async def test_lock_delay_and_quarantine_are_validated_before_anything_is_sent(
     with pytest.raises(InvalidRequest):
         await shell.go(lock.release, quarantine=seconds)
     await shell.go(lock.check)
-
-
-@pytest.mark.parametrize("addresses", ["fake"], indirect=True)
-async def test_acquire_with_order_raises_unsupported_version_on_older_nodes(shell: Shell, addresses: Addresses) -> None:
-    """The fake cluster has the first version.  A lock without an order works there."""
-    client = shell.connect(addresses)
-    with pytest.raises(UnsupportedVersion, match=r"LockAcquire\.order needs version 2"):
-        await shell.go(client.lock("/a").acquire, order=1)
-    assert await shell.go(client.lock("/a").acquire) is not None
 
 
 @pytest.mark.parametrize("addresses", ["real"], indirect=True)

@@ -15,8 +15,6 @@ import pytest
 
 import coord_core
 from coord_core.errors import CoordError
-from coord_core.machine.base.versions import VERSION_MAX
-from coord_core.protocol.commands import SetMachineVersion
 from tests.client.cancelling import cancelled, state
 from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 from tests.support.waiting import until_async
@@ -147,7 +145,7 @@ TURNS = 300
 @pytest.mark.parametrize("kind", USES)
 async def test_cancelled_call_ends_at_once_although_no_node_answers(kind: str) -> None:
     """Whether the call was about to start, waited for others, or released something."""
-    cluster = await start_cluster()
+    cluster = await FakeCluster().start()
     other = await asyncio.to_thread(occupy, cluster.addresses[0])
     async with coord_core.AsyncClient(f"coord://{cluster.addresses[0]}/test") as client:
         await client.topic("/topic").create()
@@ -235,16 +233,9 @@ async def check_holds_nothing(cluster: FakeCluster, session: int) -> None:
     assert state(cluster.machine) == before
 
 
-async def start_cluster() -> FakeCluster:
-    """Start a cluster all of whose nodes run this release."""
-    cluster = await FakeCluster().start()
-    cluster.apply(SetMachineVersion(VERSION_MAX))
-    return cluster
-
-
 @pytest.fixture
 async def cluster() -> AsyncIterator[FakeCluster]:
-    cluster = await start_cluster()
+    cluster = await FakeCluster().start()
     yield cluster
     await cluster.stop()
 
@@ -368,7 +359,7 @@ def test_interrupted_calls_leak_nothing(kind: str) -> None:
 
     with loop_thread() as loop:
         striker = RandomInterrupter()
-        cluster = run_on_loop(loop, start_cluster())
+        cluster = run_on_loop(loop, FakeCluster().start())
         other = occupy(cluster.addresses[0]) if kind in WAITS else None
         client = coord_core.connect(f"coord://{cluster.addresses[0]}/test")
         client.wait_connected()

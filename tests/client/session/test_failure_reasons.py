@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from coord_core.client.session.leader_link import LastConnectError
 from coord_core.errors import SESSION_LOST_TEXT, OutcomeUnknown, Unavailable, failure_reason
 from coord_core.protocol.locks import LockInfo
-from coord_core.protocol.messages import Members, Refused, Told, Welcome
+from coord_core.protocol.messages import Members, Refused, Told
 from coord_core.protocol.results import Failed
-from tests.client.script import MEMBERS, A, B, C, Script, seq_of, session_opened
+from tests.client.script import MEMBERS, A, B, C, Script, make_welcome, seq_of, session_opened
 
 DEAD = "PostgreSQL does not answer, so nobody can get a lock"
 FULL = Refused("Busy", "this node has 3 client connections, the maximum")
@@ -26,7 +26,7 @@ def test_call_that_finds_no_leader_reports_the_nodes_reason() -> None:
     script = Script(seeds=(A, B, C))
     call = script.set(timeout_ms=2_000)
     script.dial()
-    script.deliver(Welcome(1, "cluster", "n1", MEMBERS, "", 1, DEAD))
+    script.deliver(make_welcome("n1", MEMBERS, "", stopped_by=DEAD))
     script.dial()
     script.cut()
     script.sleep(2_000)
@@ -55,7 +55,7 @@ def test_outage_reason_is_forgotten_when_no_node_answers_any_more() -> None:
     script = Script(seeds=(A, B, C))
     script.session.open(script.now_ms)
     script.dial()
-    script.deliver(Welcome(1, "cluster", "n1", MEMBERS, "", 1, DEAD))
+    script.deliver(make_welcome("n1", MEMBERS, "", stopped_by=DEAD))
     for _ in MEMBERS:
         assert last_error(script).text == DEAD
         script.dial()
@@ -67,7 +67,7 @@ def test_leader_that_reports_no_outage_clears_the_last_error() -> None:
     script = Script(seeds=(A, B))
     script.session.open(script.now_ms)
     script.dial()
-    script.deliver(Welcome(1, "cluster", "n1", MEMBERS, "", 1, DEAD))
+    script.deliver(make_welcome("n1", MEMBERS, "", stopped_by=DEAD))
     script.connect()
     assert last_error(script) == LastConnectError()
 

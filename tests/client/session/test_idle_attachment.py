@@ -146,7 +146,7 @@ def test_client_with_a_rounded_lease_stays_away_too_and_polls_the_session_when_i
     script.sleep(KEEP_ALIVE_MS)
     assert not script.session.is_searching
     script.acquire()
-    assert kinds_of(script.connect() + script.sleep(1)) == ["LockAcquire", "Ask"]
+    assert kinds_of(script.connect() + script.sleep(1)) == ["LockAcquire", "KeepAlive"]
 
 
 def test_state_follows_the_owners_lease_through_the_next_outage():

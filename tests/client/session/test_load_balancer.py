@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from coord_core.client.session.leader_link import Route
 from coord_core.client.session.settings import SessionConfig
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import Refused, Reply, Welcome
+from coord_core.protocol.messages import Refused, Reply
 from coord_core.types import NodeId
-from tests.client.script import OWNER, Script, seq_of, session_opened
+from tests.client.script import OWNER, Script, make_welcome, seq_of, session_opened
 
 BALANCER, OTHER_BALANCER = "balancer:7400", "other-balancer:7400"
 
@@ -22,7 +22,7 @@ def cluster_of(size):
 
 def answer(script, members, *, node, leader):
     script.dial()
-    return script.deliver(Welcome(1, "cluster", members[node].name, members, members[leader].client_address))
+    return script.deliver(make_welcome(members[node].name, members, members[leader].client_address))
 
 
 def after_a_lost_leader(url, members, seed):

@@ -15,12 +15,9 @@ from coord_core.errors import (
     Unavailable,
     WrongCluster,
 )
-from coord_core.machine import VERSION_MAX
 from coord_core.protocol.commands import Attempt, CloseAttachment, CloseSession, OpenAttachment
 from coord_core.protocol.locks import Granted, LockInfo, LockState
-from coord_core.protocol.messages import Ask, Hello, KeepAlive, KeptAlive, Redirect, Refused, Reply, Told, Welcome
-from coord_core.protocol.queries import SessionInfo
-from coord_core.protocol.queries import SessionState as SessionStateAnswer
+from coord_core.protocol.messages import ATTACHED, Ask, Hello, KeepAlive, KeptAlive, Redirect, Refused, Reply, Told
 from coord_core.protocol.results import AttachmentOpened, DetachedOpened, Done, Failed
 from coord_core.protocol.streams import Subscribe
 from coord_core.types import AttachmentId, FencingToken, RequestNumber, SessionId
@@ -37,6 +34,7 @@ from tests.client.script import (
     calls_of,
     command_of,
     kinds_of,
+    make_welcome,
     seq_of,
     session_opened,
 )
@@ -185,7 +183,7 @@ def test_keep_alive_interval_grows_with_the_ttl_and_is_at_most_a_third_of_it(ttl
 
 def test_holder_asks_for_revocations_every_few_seconds_however_long_its_ttl_is() -> None:
     script = Script(keep_alive_ms=TTL_MS, expecting_ms=1_000)
-    script.opened(known_version=VERSION_MAX)
+    script.opened()
     assert script.sleep(2_000) == [], "it holds nothing"
     script.acquire()
     sent = script.take()
@@ -809,7 +807,7 @@ def test_client_without_a_session_tries_its_next_access_token_before_failing() -
     script = Script(token=Token("old", "/t"))
     script.session.ask(LockInfo("/lock"), script.now_ms)
     script.dial()
-    script.deliver(Welcome(1, "cluster", "n1", MEMBERS[:1], A))
+    script.deliver(make_welcome("n1", MEMBERS[:1], A))
     call = script.session.ask(LockInfo("/lock"), script.now_ms)
     script.deliver(Refused("AuthenticationFailed", "the token was removed from the cluster"))
     assert call not in script.outcomes
@@ -870,7 +868,7 @@ def test_client_disconnects_from_a_node_of_an_unknown_version() -> None:
     script = Script(seeds=(A, B))
     call = script.acquire()
     script.dial()
-    script.deliver(Welcome(99, "cluster", "n1", MEMBERS, A))
+    script.deliver(make_welcome("n1", MEMBERS, A, version=99))
     assert call not in script.outcomes
     script.dial()
     script.deliver(Refused("UnsupportedVersion", "too old"))
@@ -901,12 +899,12 @@ def test_node_of_another_cluster_is_skipped_indefinitely() -> None:
 
 
 def test_node_of_another_cluster_is_skipped_even_if_it_sends_welcome() -> None:
-    """An older release may not check the cluster id in the Hello."""
+    """The client does not rely on the node's check of the cluster id in the Hello."""
     script = Script(seeds=(A, B))
     script.opened()
     script.cut()
     foreign = script.dial()
-    script.deliver(Welcome(1, "another", "n9", (), foreign))
+    script.deliver(make_welcome("n9", (), foreign, cluster_id="another"))
     assert script.session.leader_address is None
     assert script.session.last_error.text == f"{foreign}: belongs to another cluster: this is node n9 of cluster another"
     assert script.session.members == MEMBERS
@@ -977,6 +975,15 @@ def test_client_without_locks_reports_at_once_that_it_has_stopped() -> None:
 # --- attached --------------------------------------------------------------------------------------------------------------------
 
 
+#: How the client of `attached` asks whether its session lives.  This renews no lease.
+ATTACHED_KEEP_ALIVE = (SessionId(70), ATTACHED, AttachmentId(90))
+SESSION_GONE = Failed("SessionExpired", "session 70 is gone", {})
+
+
+def fields_of(keep_alive: KeepAlive) -> tuple[int, int, int]:
+    return keep_alive.session, keep_alive.generation, keep_alive.attachment
+
+
 def attached() -> Script:
     script = Script(session_id=SessionId(70))
     script.session.update_shared_lease(script.now_ms + TTL_MS, script.now_ms)
@@ -990,12 +997,14 @@ def attached() -> Script:
     return script
 
 
-def test_client_sharing_a_session_uses_the_owners_lease_instead_of_keep_alives() -> None:
+def test_client_sharing_a_session_uses_the_owners_lease_and_renews_none() -> None:
     """One process keeps the session alive; the others get the lease deadline from it."""
     script = attached()
     deadline_ms = script.now_ms + 10_000
     script.session.update_shared_lease(deadline_ms, script.now_ms)
-    assert script.sleep(9_000) == []
+    (asked,) = script.sleep(KEEP_ALIVE_MS)
+    assert fields_of(asked) == ATTACHED_KEEP_ALIVE
+    script.deliver(KeptAlive(asked.seq, 0))
     assert script.session.believes_held("/lock", TOKEN, deadline_ms - 1)
     assert not script.session.believes_held("/lock", TOKEN, deadline_ms)
 
@@ -1018,8 +1027,8 @@ def test_client_sharing_a_session_holds_no_locks_while_the_owner_has_no_lease() 
     assert not script.session.believes_held("/lock", TOKEN, script.now_ms)
     script.session.tick(script.now_ms)
     (ask,) = script.take()
-    assert ask.query == SessionInfo(SessionId(70))
-    script.deliver(Told(ask.seq, SessionStateAnswer(alive=False, attachments=0, holdings=0)))
+    assert fields_of(ask) == ATTACHED_KEEP_ALIVE
+    script.answer(ask, SESSION_GONE)
     assert script.session.state is SessionState.LOST
 
 
@@ -1029,7 +1038,10 @@ def test_client_sharing_a_session_recovers_when_the_owner_has_a_lease_again() ->
     script.session.update_shared_lease(None, script.now_ms)
     script.session.update_shared_lease(script.now_ms + TTL_MS, script.now_ms)
     assert script.session.believes_held("/lock", TOKEN, script.now_ms)
-    assert script.sleep(TTL_MS // 2) == []
+    (asked,) = script.sleep(1)
+    script.deliver(KeptAlive(asked.seq, 0))
+    assert script.session.state is SessionState.CONNECTED
+    assert script.session.believes_held("/lock", TOKEN, script.now_ms)
 
 
 def test_shared_session_is_lost_at_the_last_known_lease_deadline_if_nobody_answers() -> None:
@@ -1046,9 +1058,11 @@ def test_shared_session_is_lost_at_the_last_known_lease_deadline_if_nobody_answe
 def test_shared_session_is_polled_if_its_lease_deadline_has_no_session_tag() -> None:
     """It may be another session's."""
     script = attached()
+    script.release(TOKEN)  # a holder polls in any case
+    script.answer(*script.take(), Done())
     script.session.update_shared_lease(script.now_ms + TTL_MS, script.now_ms, is_tagged=False)
-    (ask,) = script.sleep(TTL_MS // 3)
-    assert ask.query == SessionInfo(SessionId(70))
+    (ask,) = script.sleep(KEEP_ALIVE_MS)
+    assert fields_of(ask) == ATTACHED_KEEP_ALIVE
 
 
 def test_attached_client_checks_after_reconnecting_whether_the_session_is_alive() -> None:
@@ -1056,8 +1070,8 @@ def test_attached_client_checks_after_reconnecting_whether_the_session_is_alive(
     script = attached()
     script.cut()
     (ask,) = script.connect()
-    assert ask == Ask(1, SessionInfo(SessionId(70)))
-    script.deliver(Told(1, SessionStateAnswer(alive=False, attachments=0, holdings=0)))
+    assert fields_of(ask) == ATTACHED_KEEP_ALIVE
+    script.answer(ask, SESSION_GONE)
     assert script.session.state is SessionState.LOST
 
 
