@@ -8,6 +8,6 @@
 - `event_loop`: chooses between uvloop and asyncio's own loop.  `thread_loop`: makes the loop of a background thread.
 - `atomic_file`: replaces a file in one step.
 - `malloc`: keeps the heap from growing.
-- `signatures`: reads a function's signature without evaluating its annotations.
+- `signatures`: reads a function's signature, whatever its annotations are.
 - `interpreter`: starts another Python that finds the same modules.
 """

@@ -1,18 +1,38 @@
 """Reads the signatures of users' functions."""
 
 import inspect
-import sys
-from importlib import import_module
+from annotationlib import Format
+from functools import partial
+from types import FunctionType, MethodType
 from typing import Any
 
 
 def read_signature(function: Any) -> inspect.Signature:
-    """Like `inspect.signature`, but evaluates no annotation.
+    """Like `inspect.signature`, but no annotation makes it fail.
 
-    From Python 3.14 on, a function's annotations are evaluated only when they are read.  So they may name types that are imported
-    only for type checkers.
+    A name that only type checkers import becomes a `ForwardRef`.  If an annotation cannot be evaluated even then, such as an
+    f-string with such a name, the signature has no annotations.
     """
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        options["annotation_format"] = import_module("annotationlib").Format.STRING
-    return inspect.signature(function, **options)
+    try:
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    except Exception:  # An annotation can raise anything.  If the cause is another one, the next call raises it again.
+        return inspect.signature(_without_annotations(function))
+
+
+def _without_annotations(function: Any) -> Any:
+    """Return a callable with the same parameters, which is only good for reading them."""
+    function = inspect.unwrap(function, stop=inspect.ismethod)
+    if isinstance(function, MethodType):
+        return MethodType(_without_annotations(function.__func__), function.__self__)
+    if isinstance(function, partial):
+        return partial(_without_annotations(function.func), *function.args, **function.keywords)
+    if isinstance(function, FunctionType):
+        return FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__, function.__kwdefaults__)
+
+    methods = [getattr(type(function), "__call__", None)]  # noqa: B004
+    if isinstance(function, type):
+        methods += [function.__new__, inspect.getattr_static(function, "__init__")]
+    for method in methods:
+        if inspect.isfunction(method):
+            return MethodType(_without_annotations(method), function)
+    return function

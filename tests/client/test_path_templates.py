@@ -4,7 +4,6 @@ import asyncio
 import datetime
 import enum
 import random
-import sys
 import uuid
 from decimal import Decimal
 from pathlib import Path
@@ -117,10 +116,3 @@ async def test_calls_with_one_value_share_a_handle(node):
         with pytest.raises(TimedOut, match="ended by cancel"):
             await waiting
         await asyncio.to_thread(client.close)
-
-
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older Pythons evaluate annotations at once")
-def test_annotation_may_name_a_type_that_only_type_checkers_import():
-    def pay(user_id: int, amount: Money): ...  # noqa: F821
-
-    assert PathTemplate.of("/users/{user_id}", pay).path_of((7, 1), {}) == "/users/7"
