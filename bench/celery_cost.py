@@ -97,7 +97,7 @@ def wait_for_runs(count: int) -> None:
 class Rounds:
     """Measures the rows, and keeps their rates and processor times by row and kind of task."""
 
-    def __init__(self, worker: "subprocess.Popen[bytes]", count: int) -> None:
+    def __init__(self, worker: subprocess.Popen[bytes], count: int) -> None:
         self._worker, self._count = worker, count
         self._last = 0
         self.rates: dict[tuple[str, str], list[float]] = defaultdict(list)

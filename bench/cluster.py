@@ -44,7 +44,7 @@ class Cluster:
     def describe_tls(self) -> str:
         return "none"
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None) -> None:

@@ -97,7 +97,7 @@ def console_of(cluster: Cluster) -> Iterator[tuple[str, int]]:
 
 
 @contextlib.contextmanager
-def side(checkout: Path, pages: int) -> Iterator["subprocess.Popen[str]"]:
+def side(checkout: Path, pages: int) -> Iterator[subprocess.Popen[str]]:
     """Start a process that serves turns with the code of a checkout."""
     python = sys.executable if checkout == _HERE else str(checkout / ".venv/bin/python")
     command, environment = [python, "-P", __file__, "--serve", "--pages", str(pages)], {**os.environ, "PYTHONPATH": str(checkout)}
@@ -105,7 +105,7 @@ def side(checkout: Path, pages: int) -> Iterator["subprocess.Popen[str]"]:
         yield made
 
 
-def turn(process: "subprocess.Popen[str]", workload: str, handles: int, seconds: float, pages: int) -> Figures:
+def turn(process: subprocess.Popen[str], workload: str, handles: int, seconds: float, pages: int) -> Figures:
     assert process.stdin is not None
     assert process.stdout is not None
     print(json.dumps([workload, handles, seconds, pages]), file=process.stdin, flush=True)

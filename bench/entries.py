@@ -27,7 +27,7 @@ from coord_core.protocol.unions import Call, Command, Operation
 from coord_core.types import AttachmentId, FencingToken, LogIndex, MemberId, RequestNumber, SessionId
 
 _OWNER = Owner("host", 1, "")
-_CASES: dict[str, Callable[["Cluster"], Command]] = {}
+_CASES: dict[str, Callable[[Cluster], Command]] = {}
 
 
 class Cluster:

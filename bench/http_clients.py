@@ -69,7 +69,7 @@ class Program:
                 head = await reader.readuntil(b"\r\n\r\n")
                 length = int(head.lower().partition(b"content-length: ")[2].split(b"\r\n")[0])
                 return int(head.split()[1]), await reader.readexactly(length)
-            except (OSError, asyncio.IncompleteReadError):  # the console closes idle connections
+            except OSError, asyncio.IncompleteReadError:  # the console closes idle connections
                 writer.close()
                 self._streams = None
 

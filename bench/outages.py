@@ -31,13 +31,13 @@ while True:
 """
 
 
-def start_job(url: str, ttl: float, number: int) -> "subprocess.Popen[str]":
+def start_job(url: str, ttl: float, number: int) -> subprocess.Popen[str]:
     options = ["--url", url, "lock", f"/job/{ttl}/{number}", "--ttl", f"{ttl}s"]
     words = [*COORD, *options, "--", sys.executable, "-c", JOB]
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
 
 
-def line_of(job: "subprocess.Popen[str]") -> str:
+def line_of(job: subprocess.Popen[str]) -> str:
     assert job.stdout is not None
     return job.stdout.readline().strip()
 

@@ -42,7 +42,7 @@ class CoordAio:
     async def wunlock(self, i: int, token: object) -> None:
         await self.release(i, "the-lock", token)
 
-    def _value(self, key: str) -> "AsyncDistributedValue":
+    def _value(self, key: str) -> AsyncDistributedValue:
         value = self.values.get(key)
         if value is None:
             value = self.values[key] = self.client.value("/peers/" + key)

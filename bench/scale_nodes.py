@@ -66,7 +66,7 @@ class ScaleNode:
         try:
             with urllib.request.urlopen(f"{scheme}://{self.http}{path}", timeout=TIMEOUT_S, context=context) as answer:
                 return str(answer.read().decode())
-        except (urllib.error.URLError, ConnectionError, TimeoutError):
+        except urllib.error.URLError, ConnectionError, TimeoutError:
             return None
 
     def metric(self, name: str) -> float:
@@ -135,7 +135,7 @@ class ScaleCluster:
             time.sleep(0.05)
         raise RuntimeError(f"no {path} of {', '.join(node.name for node in nodes)} in {TIMEOUT_S:g} s: see {self._directory}")
 
-    def __enter__(self) -> "ScaleCluster":
+    def __enter__(self) -> ScaleCluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None) -> None:

@@ -12,13 +12,10 @@ import random
 import resource
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import uvloop
 
 from coord_core import AsyncClient
-
-T = TypeVar("T")
 
 #: Number of concurrent calls in one process.
 CONCURRENCY = 256
@@ -41,7 +38,7 @@ async def open_client(url: str) -> AsyncClient:
     return client
 
 
-async def for_each(items: Iterable[T], call: Callable[[T], Awaitable[object]], concurrency: int = CONCURRENCY) -> None:
+async def for_each[T](items: Iterable[T], call: Callable[[T], Awaitable[object]], concurrency: int = CONCURRENCY) -> None:
     """Call `call` for each item, with limited concurrency."""
     left = iter(items)
 

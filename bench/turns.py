@@ -137,7 +137,7 @@ class Node:
         self.clients = Clients(LimitsConfig(), self.loop, cast(Any, None), cast(Any, None))
         self.send, self.deliver, self.push = self.peers.send, self.clients.deliver, self.clients.push
 
-    def connect(self, other: "Node") -> None:
+    def connect(self, other: Node) -> None:
         """Let this node send to another one."""
         parser = FrameParser(LimitsConfig().peer_frame_bytes_max)
         accepted = SimpleNamespace(transport=Socket(self._stepped, _ignore_data))

@@ -6,9 +6,7 @@ Add no more aliases, and hide no more members: a new name is public only if the 
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-_Class = TypeVar("_Class", bound=type)
+from typing import Any
 
 
 class _Alias:
@@ -37,10 +35,10 @@ class _AliasOfPart:
         return getattr(self._kind, self._name, self) if instance is None else getattr(getattr(instance, self._part), self._name)
 
 
-def released_names_of(part: str, part_kind: type, names: str) -> Callable[[_Class], _Class]:
+def released_names_of[Class: type](part: str, part_kind: type, names: str) -> Callable[[Class], Class]:
     """Class decorator: make each of the space-separated `names` an alias of the same name in the attribute `part`."""
 
-    def add_aliases(kind: _Class) -> _Class:
+    def add_aliases(kind: Class) -> Class:
         for name in names.split():
             setattr(kind, name, _AliasOfPart(part, part_kind, name))
         return kind
@@ -48,10 +46,10 @@ def released_names_of(part: str, part_kind: type, names: str) -> Callable[[_Clas
     return add_aliases
 
 
-def released_names(names: str, **renamed: str) -> Callable[[_Class], _Class]:
+def released_names[Class: type](names: str, **renamed: str) -> Callable[[Class], Class]:
     """Class decorator: make each of the space-separated `names` an alias of `_name`, and each keyword an alias of its value."""
 
-    def add_aliases(kind: _Class) -> _Class:
+    def add_aliases(kind: Class) -> Class:
         for name, target in ({name: f"_{name}" for name in names.split()} | renamed).items():
             setattr(kind, name, _Alias(target))
         return kind

@@ -129,6 +129,8 @@ class Source:
         for node in self.tree.body:
             if isinstance(node, ast.ClassDef):
                 yield node.name, self.name
+            elif isinstance(node, ast.TypeAlias):
+                yield node.name.id, self.name
             elif isinstance(node, ast.Assign | ast.AnnAssign):
                 for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                     yield ast.unparse(target), self.name
@@ -173,20 +175,15 @@ class Form:
             body = _call_by_hand(node, by_hand) if by_hand else self._body(node)
             if _return_annotation(node) == "None":
                 body = body.removeprefix("return ")
-            result = self._quote_if_needed(blocking_type(_return_annotation(node)))
+            result = blocking_type(_return_annotation(node))
             decorator, parameters = _property_decorator(node), blocking_type(ast.unparse(node.args))
             if _return_annotation(node) in ADVISED_RESULTS:
                 decorator = "@advises\n"
             elif node.name in ("acquire", "try_acquire") and _return_annotation(node) == "AsyncGrant | None":
                 decorator, parameters = "@hides_catch_all\n", f"{parameters}, **unknown: Never"
                 body = f"if unknown:\n    raise unknown_keyword(self.{node.name}, unknown)\n{body}"
-            head = f"{decorator}def {node.name}({parameters}) -> {result}:"
+            head = f"{decorator}def {node.name}{_type_parameters(node)}({parameters}) -> {result}:"
             yield f"{head}\n" + _indent(f"{_docstring(node, by_hand)}\n{body}".lstrip())
-
-    def _quote_if_needed(self, result: str) -> str:
-        """Return a type in quotes if a class of the same file is in it, which may be defined further below."""
-        here = {name for name, file in BLOCKING_CLASSES.values() if file == BLOCKING_CLASSES[self._node.name][1]}
-        return f'"{result}"' if here & set(re.findall(r"\w+", result)) else result
 
     def _body(self, node: Method) -> str:
         """Return the statement that runs the async method."""
@@ -195,7 +192,7 @@ class Form:
         if _property_decorator(node):
             return f"return {method}"
         undo, call = _undo_method_name(node), f"{method}({given})"
-        result_class = re.match(r"'?\"?(\w+)", result)
+        result_class = re.match(r"(\w+)", result)
         form = BLOCKING_CLASSES[result_class[1]][0] if result_class and result_class[1] in BLOCKING_CLASSES else ""
         if result_class and form and undo:
             wrap = f"lambda inner: {form}(self._client, inner)"
@@ -252,7 +249,11 @@ def _property_source(name: str, annotation: str, class_docstring: str) -> str:
 
 
 def _return_annotation(node: Method) -> str:
-    return "None" if node.returns is None else ast.unparse(node.returns).strip("'\"")
+    return "None" if node.returns is None else ast.unparse(node.returns)
+
+
+def _type_parameters(node: Method) -> str:
+    return f"[{', '.join(map(ast.unparse, node.type_params))}]" if node.type_params else ""
 
 
 def _forwarded_arguments(arguments: ast.arguments) -> str:
@@ -335,9 +336,7 @@ def generate_file(file: str) -> str:
 def _imports(file: str, body: str, sources: list[Source]) -> Iterator[str]:
     tree = ast.parse(body)
     defined = {node.name for node in tree.body if isinstance(node, ast.ClassDef)}
-    texts = [node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)]
-    quoted = {name for text in texts if re.fullmatch(r"[\w\[\], |]+", text) for name in re.findall(r"\w+", text)}
-    used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)} | quoted
+    used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
     origins = {name: home for source in sources for name, home in source.origins.items()}
     forms = {name: f"{PACKAGE}.blocking.{where}" for name, where in BLOCKING_CLASSES.values()}
     for name in sorted(used - defined - set(dir(builtins))):

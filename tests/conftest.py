@@ -153,7 +153,7 @@ def restore_logging() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def postgresql_server() -> "Iterator[PostgreSQL]":
+def postgresql_server() -> Iterator[PostgreSQL]:
     """One PostgreSQL for all tests of this process.  Each takes a schema of its own with `new_schema`."""
     from tests.support.databases.servers import postgresql
 
@@ -162,7 +162,7 @@ def postgresql_server() -> "Iterator[PostgreSQL]":
 
 
 @pytest.fixture(scope="session")
-def mariadb_server() -> "Iterator[MariaDB]":
+def mariadb_server() -> Iterator[MariaDB]:
     from tests.support.databases.servers import mariadb
 
     with mariadb() as server:
@@ -170,7 +170,7 @@ def mariadb_server() -> "Iterator[MariaDB]":
 
 
 @pytest.fixture(scope="session")
-def etcd_server() -> "Iterator[Etcd]":
+def etcd_server() -> Iterator[Etcd]:
     from tests.support.databases.servers import etcd
 
     with etcd() as server:
@@ -178,7 +178,7 @@ def etcd_server() -> "Iterator[Etcd]":
 
 
 @pytest.fixture(scope="session")
-def shared_cluster() -> "Iterator[Dev]":
+def shared_cluster() -> Iterator[Dev]:
     """One node for all tests of this process that leave it running.  It has no peers, so a stall causes no election."""
     from tests.support.dev_cluster import CALM_COORD, Dev
 
@@ -188,13 +188,13 @@ def shared_cluster() -> "Iterator[Dev]":
 
 
 @pytest.fixture
-def cluster(shared_cluster: "Dev") -> "Dev":
+def cluster(shared_cluster: Dev) -> Dev:
     """The shared cluster, with a namespace for this test alone."""
     return shared_cluster.within(f"t{next(_namespaces)}")
 
 
 @pytest.fixture
-def start_dev() -> "Iterator[Callable[..., Dev]]":
+def start_dev() -> Iterator[Callable[..., Dev]]:
     """Start clusters for this test alone, with options of `coord dev`."""
     from tests.support.dev_cluster import Dev
 

@@ -4,11 +4,8 @@ Times are Unix times, as in the logs.  `name` identifies a call.
 """
 
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
-
-T = TypeVar("T")
 
 #: Relative to the folder of the day, in which all its processes run.
 JOURNAL = Path("journal.jsonl")
@@ -138,11 +135,11 @@ class Journal:
         self._entries = entries
 
     @classmethod
-    def read(cls, path: Path) -> "Journal":
+    def read(cls, path: Path) -> Journal:
         complete_lines = path.read_bytes().rpartition(b"\n")[0]
         return cls(_DECODER.decode_lines(complete_lines))
 
-    def all(self, entry_type: type[T]) -> list[T]:
+    def all[T](self, entry_type: type[T]) -> list[T]:
         return [entry for entry in self._entries if isinstance(entry, entry_type)]
 
     def calls(self, kind: str) -> list[Call]:

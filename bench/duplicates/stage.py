@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import redis
 from redis.backoff import ConstantBackoff
@@ -25,8 +25,6 @@ from coord_core.system.parent_death import die_with_parent
 
 #: The timeout for the steps that set up an event.
 SETUP_TIMEOUT_S = 120.0
-
-T = TypeVar("T")
 
 
 class WorkerEnded(Exception):
@@ -52,7 +50,7 @@ class Stage:
         self._cleanup = ExitStack()
         self._workers: list[subprocess.Popen[bytes]] = []
 
-    def __enter__(self) -> "Stage":
+    def __enter__(self) -> Stage:
         try:
             self._open()
         except BaseException:
@@ -103,7 +101,7 @@ class Stage:
         self._kill(self._workers.pop(0))
 
     @staticmethod
-    def _kill(worker: "subprocess.Popen[bytes]") -> None:
+    def _kill(worker: subprocess.Popen[bytes]) -> None:
         worker.kill()
         worker.wait()
 
@@ -130,7 +128,7 @@ class Stage:
                 next(run for run in reversed(runs) if run.pid == line["pid"]).end = line["at"]
         return sorted(runs, key=lambda run: run.start)
 
-    def wait_for(self, condition: Callable[[], T], seconds: float) -> T | None:
+    def wait_for[T](self, condition: Callable[[], T], seconds: float) -> T | None:
         """Return the first true value of `condition`; None after the timeout.  Raises `WorkerEnded`."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
@@ -141,7 +139,7 @@ class Stage:
             time.sleep(0.05)
         return None
 
-    def expect(self, condition: Callable[[], T], what: str) -> T:
+    def expect[T](self, condition: Callable[[], T], what: str) -> T:
         """Return the first true value of `condition`.  The cell fails if there is none."""
         value = self.wait_for(condition, SETUP_TIMEOUT_S)
         if not value:

@@ -106,7 +106,7 @@ class Rounds:
         delivered = len(heard) / (published * subscribers)
         return {"p50_ms": percentile(heard, 0.5), "p99_ms": percentile(heard, 0.99), "delivered": delivered, "cpu_client": used}
 
-    def __enter__(self) -> "Rounds":
+    def __enter__(self) -> Rounds:
         for name, system in self._systems.items():
             worker = Worker(self._python(name), name, system.servers, users=USERS_MAX)
             self._workers[name] = self._cleanup.enter_context(worker)

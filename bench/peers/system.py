@@ -14,13 +14,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from coord_core.system.parent_death import die_with_parent
 
 VALUE = b"v" * 128
-
-Self = TypeVar("Self", bound="System")
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +114,7 @@ class System(ABC):
     def start(self) -> None:
         """Start the servers, and set `servers` and `pids`.  They need not be ready yet."""
 
-    def __enter__(self: Self) -> Self:
+    def __enter__[Self: System](self: Self) -> Self:
         try:
             self.start()
         except BaseException:
@@ -169,7 +167,7 @@ def free_ports(count: int) -> list[int]:
         return [each.getsockname()[1] for each in sockets]
 
 
-def _stop_process(process: "subprocess.Popen[bytes]") -> None:
+def _stop_process(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
     try:
         process.wait(5)

@@ -153,7 +153,7 @@ class Worker:
         self.process.kill()
         self.process.communicate()
 
-    def __enter__(self) -> "Worker":
+    def __enter__(self) -> Worker:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None) -> None:

@@ -44,7 +44,7 @@ class ZookeeperClient(Client):
         self.threads = ThreadPoolExecutor(min(users, 64) + 1)
         self.claims = [self.zookeeper.Lock("/bench/the-lock") for _ in range(users)]
 
-    def _to_future(self, result: Any) -> "asyncio.Future[Any]":
+    def _to_future(self, result: Any) -> asyncio.Future[Any]:
         """Return an asyncio future for a result of kazoo."""
         future = self.loop.create_future()
 

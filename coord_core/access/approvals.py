@@ -36,5 +36,5 @@ def decode(value: bytes) -> Approval | None:
     """Return the approval; None if there is none: the value does not exist, or something else has written it."""
     try:
         return _decoder.decode(value)
-    except (msgspec.DecodeError, RecursionError):  # This also catches ValidationError, a subclass of DecodeError.
+    except msgspec.DecodeError, RecursionError:  # This also catches ValidationError, a subclass of DecodeError.
         return None

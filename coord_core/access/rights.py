@@ -8,7 +8,7 @@ until each of its paths is known.  A new command always needs a line.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, TypeAlias, get_args
+from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
@@ -35,7 +35,7 @@ from coord_core.protocol.bus import station_of
 from coord_core.protocol.results import Failed
 from coord_core.protocol.unions import Answer, Command, Operation, Query
 
-Request: TypeAlias = Command | Operation | Query | Administration
+type Request = Command | Operation | Query | Administration
 
 
 class Need(NamedTuple):

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
-from typing import TypeAlias
 
 from coord_core.access.entries import NAMES_MAX
 from coord_core.cli.exits import CommandFailed, Exit
@@ -22,7 +21,7 @@ from coord_core.config.text_files import read_text
 from coord_core.errors import InvalidConfig
 
 #: The value of a key in an entry of the access file.  None: the entry does not have the key.
-Value: TypeAlias = str | Sequence[str] | datetime | None
+type Value = str | Sequence[str] | datetime | None
 
 _HEADER = re.compile(r"\s*\[\s*([\"']?)([^\[\]\"']+?)\1\s*\]\s*(#.*)?")
 

@@ -123,7 +123,7 @@ def _read_certificate_names(file: Path) -> tuple[list[str], CertificateNames]:
     try:
         old = x509.load_pem_x509_certificate(file.read_bytes())
         names = old.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
+    except FileNotFoundError, ValueError, x509.ExtensionNotFound:
         return [], CertificateNames()
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     hosts = [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]

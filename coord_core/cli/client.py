@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from coord_core.cli.settings import Settings
 
@@ -10,18 +10,17 @@ if TYPE_CHECKING:
     from coord_core.cli.target import Target
     from coord_core.client.client import AsyncClient
 
-_T = TypeVar("_T")
 
 #: A command that takes longer than this prints what it waits for.
 SILENT_SECONDS = 0.5
 
 
-def client_of(settings: Settings) -> "AsyncClient":
+def client_of(settings: Settings) -> AsyncClient:
     """Return a client for the command's cluster.  Raises the same errors as `target_of`."""
     return client_and_target(settings)[0]
 
 
-def client_and_target(settings: Settings, *, ttl: float | None = None, label: str = "") -> "tuple[AsyncClient, Target]":
+def client_and_target(settings: Settings, *, ttl: float | None = None, label: str = "") -> tuple[AsyncClient, Target]:
     """Return the client and the target, for commands that start others.
 
     The target is built once: the token may come from a pipe.
@@ -35,7 +34,7 @@ def client_and_target(settings: Settings, *, ttl: float | None = None, label: st
     return AsyncClient(target.url, label=label), target
 
 
-async def announced(settings: Settings, note: str, call: Awaitable[_T], *, after: float = SILENT_SECONDS) -> _T:
+async def announced[T](settings: Settings, note: str, call: Awaitable[T], *, after: float = SILENT_SECONDS) -> T:
     """Wait for the call.  If it takes longer than a moment, print the note."""
     printing = asyncio.get_running_loop().call_later(after, settings.note, note)
     try:
@@ -44,10 +43,10 @@ async def announced(settings: Settings, note: str, call: Awaitable[_T], *, after
         printing.cancel()
 
 
-def run(client: "AsyncClient", call: Coroutine[Any, Any, _T]) -> _T:
+def run[T](client: AsyncClient, call: Coroutine[Any, Any, T]) -> T:
     """Run the call, close the client, and return the result."""
 
-    async def run() -> _T:
+    async def run() -> T:
         async with client:
             return await call
 

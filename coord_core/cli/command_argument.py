@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class _CommandWords(click.types.UnprocessedParamType):
     """The words of a command to run, unchanged.  The shell completes them as file names."""
 
-    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
 
         return [CompletionItem(incomplete, type="file")]

@@ -3,13 +3,13 @@
 import json
 import shlex
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 
 from coord_core.cli.client import client_of, run
 from coord_core.cli.output import console, write_json, write_json_list, write_lines, write_plain
-from coord_core.cli.settings import F, Settings
+from coord_core.cli.settings import Settings
 from coord_core.text import escaped, escaped_command
 
 if TYPE_CHECKING:
@@ -18,18 +18,15 @@ if TYPE_CHECKING:
 #: The number of rows in one page of a list.
 PAGE_ROWS = 1_000
 
-C = TypeVar("C")
-C_co = TypeVar("C_co", covariant=True)
 
-
-class Page(Protocol[C_co]):
+class Page[C](Protocol):
     """`LockListing` or `SessionListing`."""
 
     @property
     def rows(self) -> Sequence[Any]: ...
 
     @property
-    def next(self) -> C_co | None: ...
+    def next(self) -> C | None: ...
 
 
 Row = Mapping[str, Any]
@@ -94,7 +91,7 @@ class RowPrinter:
         write_lines(padded)
 
 
-def limit_option(command: F) -> F:
+def limit_option[F: Callable[..., Any]](command: F) -> F:
     return click.option("--limit", type=click.IntRange(1), help="Maximum number of results.  [default: all]")(command)
 
 
@@ -112,8 +109,8 @@ def command_to_continue(after: object) -> str:
     return escaped_command(shlex.join([*words, "--after", str(after)]))
 
 
-async def print_pages(
-    fetch: "Callable[[int, C | None], Coroutine[Any, Any, Page[C]]]",
+async def print_pages[C](
+    fetch: Callable[[int, C | None], Coroutine[Any, Any, Page[C]]],
     show: Callable[[Sequence[Any]], object],
     limit: int | None,
     after: C | None = None,
@@ -137,7 +134,7 @@ def print_resources(
     settings: Settings,
     key: str,
     kinds: Sequence[str],
-    row_of: "Callable[[ListedLock, str], dict[str, Any]]",
+    row_of: Callable[[ListedLock, str], dict[str, Any]],
     columns: Columns,
     *,
     prefix: str = "/",
@@ -148,10 +145,10 @@ def print_resources(
     namespace = client.namespace
     printer = RowPrinter(settings, key, columns)
 
-    def fetch(rows: int, after: "ListCursor | None") -> Any:
+    def fetch(rows: int, after: ListCursor | None) -> Any:
         return client.list_locks(prefix, limit=rows, after=after, kinds=kinds)
 
-    def show(rows: "Sequence[ListedLock]") -> None:
+    def show(rows: Sequence[ListedLock]) -> None:
         printer.page([row_of(row, row.path.removeprefix(namespace)) for row in rows])
 
     following = run(client, print_pages(fetch, show, limit))

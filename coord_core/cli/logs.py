@@ -34,7 +34,7 @@ def is_journal(file: TextIO) -> bool:
     """Whether `file` is connected to systemd's journal.  JOURNAL_STREAM has its device and inode (systemd.exec(5))."""
     try:
         found = os.fstat(file.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
 

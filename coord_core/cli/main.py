@@ -107,7 +107,7 @@ class LazyGroup(click.Group):
                 raise
             raise CommandFailed(Exit.UNAVAILABLE, f"{error.message}{hint}") from error
 
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the commands without loading them, and the global options."""
         from click.shell_completion import CompletionItem
 

@@ -42,7 +42,7 @@ class ResourceName(click.ParamType[str]):
             self.fail(f"{value!r} has {typo}, so it would name another resource; {advice}", param, ctx)
         return "/" + str(value).removeprefix("/")
 
-    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
 
         given = ctx.find_root().params
@@ -50,7 +50,7 @@ class ResourceName(click.ParamType[str]):
         try:
             settings = Settings(**ways, timeout=COMPLETE_SECONDS_MAX)  # type: ignore[arg-type]
             found = _fetch_completions(settings, self.kinds, self.convert(incomplete, param, ctx))
-        except (CoordError, CommandFailed, click.ClickException, OSError):  # stay silent: an error would garble tab completion
+        except CoordError, CommandFailed, click.ClickException, OSError:  # stay silent: an error would garble tab completion
             return []
         return [CompletionItem(path if incomplete.startswith("/") else path[1:]) for path in found if path == escaped(path)]
 
@@ -89,7 +89,7 @@ class TopicPosition(click.ParamType["From"]):
 
     name = "place"
 
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> "From":
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> From:
         text = str(value)
         if text in ("earliest", "latest"):
             return text

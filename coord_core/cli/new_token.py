@@ -14,7 +14,7 @@ from coord_core.access import ROLES, covering
 from coord_core.cli.durations import parse_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import write_json
-from coord_core.cli.settings import F, Settings
+from coord_core.cli.settings import Settings
 
 if TYPE_CHECKING:
     from coord_core.client.url import ClientUrl
@@ -44,7 +44,7 @@ class _Expiry(click.ParamType["datetime | str"]):
             return text
         try:
             ends = datetime.fromisoformat(text) if "-" in text else now + timedelta(seconds=parse_duration(text))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             self.fail(f"{text!r} is neither a duration, such as 90d, nor a date, such as 2031-12-31, nor {_NEVER}", param, ctx)
         ends = ends.replace(tzinfo=UTC) if ends.tzinfo is None else ends.astimezone(UTC)
         if ends <= now:
@@ -52,7 +52,7 @@ class _Expiry(click.ParamType["datetime | str"]):
         return ends
 
 
-def new_token_options(command: F) -> F:
+def new_token_options[F: Callable[..., Any]](command: F) -> F:
     options = (
         click.option(
             "--role", type=click.Choice(_ROLES), help="What the token allows.  Each role also has the rights of those before it."
@@ -123,7 +123,7 @@ class NewToken:
     def files(self) -> dict[Path, bytes]:
         return {} if self.out is None else {self.out: f"{self.text}\n".encode()}
 
-    def check_against(self, old: "AccessEntry | None", command: str) -> None:
+    def check_against(self, old: AccessEntry | None, command: str) -> None:
         """Raise `CommandFailed` if it cannot be added to what its name has.  `command`: for the advice."""
         from coord_core.access.entries import HASHES_MAX, show_time
 
@@ -139,7 +139,7 @@ class NewToken:
             advice = f"`{command} revoke {name} --old` removes old ones"
             raise CommandFailed(Exit.CONFLICT, f"{name} has {HASHES_MAX} tokens, which is the maximum; {advice}")
 
-    def print(self, settings: Settings, entry: "AccessEntry", cluster: "ClientUrl | None") -> None:
+    def print(self, settings: Settings, entry: AccessEntry, cluster: ClientUrl | None) -> None:
         """Print the URL with this token.  Without `cluster`, print only the token, unless it is in a file."""
         url = cluster and self._url(cluster, entry.namespaces)
         if settings.output in ("json", "jsonl"):
@@ -152,7 +152,7 @@ class NewToken:
                 "coord: this URL has no namespace.  If the program uses one, add it after the last node: HOST/NAME?trust=..."
             )
 
-    def _url(self, cluster: "ClientUrl", allowed: tuple[str, ...]) -> str:
+    def _url(self, cluster: ClientUrl, allowed: tuple[str, ...]) -> str:
         """The URL has the namespace in use if the token may use it, and otherwise the token's only one."""
         from coord_core.cli.target import format_url
         from coord_core.client.url import ClientUrl
@@ -169,7 +169,7 @@ def _check_namespace(given: str) -> str:
     return f"/{name}"
 
 
-def url_of_programs(settings: Settings, url: "ClientUrl") -> "ClientUrl":
+def url_of_programs(settings: Settings, url: ClientUrl) -> ClientUrl:
     """Return the command's URL with all nodes.  On a node, it trusts the newest secret."""
     from coord_core.cli.own_node import for_programs, own_secrets
     from coord_core.cli.target import with_all_nodes
@@ -179,11 +179,11 @@ def url_of_programs(settings: Settings, url: "ClientUrl") -> "ClientUrl":
     return with_all_nodes(settings, url)
 
 
-def has_expired(entry: "AccessEntry") -> bool:
+def has_expired(entry: AccessEntry) -> bool:
     return entry.has_expired(time.time_ns() // 1_000_000)  # rounded down, as on a node
 
 
-def has_valid_copy(entry: "AccessEntry", stored: "Mapping[str, AccessEntry]") -> bool:
+def has_valid_copy(entry: AccessEntry, stored: Mapping[str, AccessEntry]) -> bool:
     """Whether the cluster stores one of the access tokens of a file's entry, and that copy has not expired.
 
     Nodes look in the file first.  So a token that has expired there is valid again as soon as it leaves the file.
@@ -196,7 +196,7 @@ def has_valid_copy(entry: "AccessEntry", stored: "Mapping[str, AccessEntry]") ->
     return not set(copy.hashes).isdisjoint(without_hashes(entry).hashes)
 
 
-def note_dropped(settings: Settings, old: "AccessEntry", new: "AccessEntry") -> None:
+def note_dropped(settings: Settings, old: AccessEntry, new: AccessEntry) -> None:
     """Say which expired access tokens a new one has replaced, if any."""
     from coord_core.access.entries import fingerprint, show_time
 
@@ -207,7 +207,7 @@ def note_dropped(settings: Settings, old: "AccessEntry", new: "AccessEntry") -> 
         settings.note(f"coord: dropped {tokens} of {old.name} that expired on {show_time(old.expires_ms)} (SHA-256 {hashes})")
 
 
-def row_of(entry: "AccessEntry") -> dict[str, Any]:
+def row_of(entry: AccessEntry) -> dict[str, Any]:
     return {
         "name": entry.name,
         "role": entry.role,

@@ -55,16 +55,14 @@ def write_lines(lines: Iterable[str]) -> None:
     sys.stdout.flush()
 
 
-def console(*, color: bool) -> "Console":
+def console(*, color: bool) -> Console:
     """Return a console on stdout; without `color` it writes text only."""
     from rich.console import Console
 
     return Console(no_color=not color, highlight=False, soft_wrap=True)
 
 
-def table(
-    out: "Console", headings: Iterable[str], rows: Iterable[Iterable["str | Text"]], *, right: Container[str] = ()
-) -> "Table":
+def table(out: Console, headings: Iterable[str], rows: Iterable[Iterable[str | Text]], *, right: Container[str] = ()) -> Table:
     """Return a table as wide as its content, even if the terminal is narrower: a wrapped line can be read, a truncated cell cannot.
 
     Cells of type `str` may have markup.  `right`: headings of the columns that are aligned right.

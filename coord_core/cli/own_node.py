@@ -27,9 +27,9 @@ NODE_KEYS: Final = ("nodes", "data_dir", "engine", "engine_file")
 class OwnSecrets:
     config: ServerConfig
     #: The cluster's secrets, the newest last.
-    secrets: "list[Derived]"
+    secrets: list[Derived]
 
-    def newest(self) -> "OwnSecrets":
+    def newest(self) -> OwnSecrets:
         """Keep only the newest secret, for uses that outlast a command.
 
         During a rotation, only the oldest is known to all nodes.
@@ -131,7 +131,7 @@ def addresses_of(config: ServerConfig) -> tuple[str, ...]:
     return tuple(dict.fromkeys(filter(_is_connectable, addresses))) or ("127.0.0.1:7400",)
 
 
-def with_secret(url: ClientUrl, secret: "Derived") -> ClientUrl:
+def with_secret(url: ClientUrl, secret: Derived) -> ClientUrl:
     """Return the URL with the token and the authority of this secret."""
     return replace(url, tls=True, trust=secret.trust, token=secret.token, token_file="", ca="")
 

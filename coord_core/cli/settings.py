@@ -4,14 +4,12 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from coord_core.cli.output import FORMATS, OUTPUT_HELP
 from coord_core.text import escaped
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 @dataclass(slots=True)
@@ -64,7 +62,7 @@ def _override_output(ctx: click.Context, _param: click.Parameter, value: str | N
         settings_of(ctx).output = value
 
 
-def output_option(command: F) -> F:
+def output_option[F: Callable[..., Any]](command: F) -> F:
     """Accept `-o` after the command, too.  It overrides the global one."""
     return click.option(
         "-o",

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from itertools import count
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from coord_core.client.resources.consuming import Consumer
     from coord_core.client.resources.topic_data import From, TopicMessage
 
-T = TypeVar("T")
 
 BACKOFF_SECONDS_MAX = 60.0
 HEADER = "COORD_HEADER_"
@@ -81,7 +80,7 @@ def subscribe(
     settings: Settings,
     name: str,
     group: str | None,
-    from_: "From | None",
+    from_: From | None,
     retries: int,
     backoff: float,
     on_error: str,
@@ -114,7 +113,7 @@ class SubscribeOptions:
     settings: Settings
     path: str
     group: str | None
-    from_: "From"
+    from_: From
     retries: int
     #: Seconds before the first retry.
     backoff: float
@@ -145,8 +144,8 @@ class _Worker:
         self,
         options: SubscribeOptions,
         guard: CommandGuard,
-        client: "AsyncClient",
-        consumer: "Consumer[TopicMessage]",
+        client: AsyncClient,
+        consumer: Consumer[TopicMessage],
         environment: Mapping[str, str],
     ) -> None:
         self._options = options
@@ -176,7 +175,7 @@ class _Worker:
             if done == self._options.limit:
                 return
 
-    async def _await_unless_signalled(self, step: Awaitable[T]) -> T:
+    async def _await_unless_signalled[T](self, step: Awaitable[T]) -> T:
         """Wait for `step`.  Raises `CommandFailed` with 128 + the signal's number if a signal comes first."""
         taking = asyncio.ensure_future(step)
         either: list[asyncio.Future[Any]] = [taking, self._stop_signal]
@@ -187,7 +186,7 @@ class _Worker:
             raise CommandFailed(128 + self._stop_signal.result())
         return taking.result()
 
-    async def _process_message(self, message: "TopicMessage") -> bool:
+    async def _process_message(self, message: TopicMessage) -> bool:
         """Process a message.  Returns False if the group was lost meanwhile, so that another consumer processes the message."""
         options = self._options
         what = f"offset {message.offset} of {options.path}"
@@ -210,7 +209,7 @@ class _Worker:
         options.settings.note(f"coord: {failed}; skipped")
         return True
 
-    async def _run_command(self, message: "TopicMessage") -> int:
+    async def _run_command(self, message: TopicMessage) -> int:
         """Run the command to its end and return its exit code.  Raises `CommandFailed` if it cannot start, or if the group was
         lost.
         """
@@ -232,7 +231,7 @@ class _Worker:
         code = await running
         return code if code >= 0 else 128 - code
 
-    async def _wait_under_lease(self, running: "asyncio.Future[int]") -> None:
+    async def _wait_under_lease(self, running: asyncio.Future[int]) -> None:
         """Let the command run while this process is the group's consumer."""
         loss = f"the consumer group {self._options.group} of {self._options.path} was lost"
         notes = OutageNotes(self._options.words[0], self._options.settings.note)
@@ -243,7 +242,7 @@ class _Worker:
         lease.check()
         self._guard.clear_deadline()
 
-    async def _commit(self, message: "TopicMessage") -> None:
+    async def _commit(self, message: TopicMessage) -> None:
         """Commit the message.  If that fails, it is committed with the next one, or processed again."""
         try:
             await self._consumer._commit_without_rewind()
@@ -253,7 +252,7 @@ class _Worker:
             )
 
 
-def environment_of(path: str, message: "TopicMessage") -> dict[str, str]:
+def environment_of(path: str, message: TopicMessage) -> dict[str, str]:
     """Return the environment variables for a message: its topic, offset, key (at most 1 KiB) and headers (at most 16 KiB).
 
     The name of a header is in capitals, with an underscore for each character that is not a letter or digit.  Values with a zero

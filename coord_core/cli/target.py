@@ -208,7 +208,7 @@ def _with_oldest_secret(url: ClientUrl) -> ClientUrl:
     return with_secret(url, own.secrets[0])
 
 
-def _current_addresses(settings: Settings, addresses: list[str], cluster: "ClusterReport") -> list[str] | None:
+def _current_addresses(settings: Settings, addresses: list[str], cluster: ClusterReport) -> list[str] | None:
     """Add the members that a URL's `addresses` lack, and remove replaced nodes.  None: the URL may name a load balancer."""
     members = [each.client_address for each in cluster.members if each.client_address]
     answering = [each.address for each in cluster.nodes if each.status is not None and each not in cluster.foreign]
@@ -234,7 +234,7 @@ def _current_addresses(settings: Settings, addresses: list[str], cluster: "Clust
     return addresses + members
 
 
-def ask_addresses(settings: Settings, url: ClientUrl) -> "ClusterReport":
+def ask_addresses(settings: Settings, url: ClientUrl) -> ClusterReport:
     """Return what each address of the URL answers within a moment.  Raises `CoordError` if a file of the URL cannot be used."""
     import asyncio
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from coord_core.health.explain import AnyLockState, AnyParty
 
 
-async def fetch_any_lock_state(client: "AsyncClient", path: str, named: int) -> "tuple[AnyLockState, int | None]":
+async def fetch_any_lock_state(client: AsyncClient, path: str, named: int) -> tuple[AnyLockState, int | None]:
     """Return the state of the lock, whatever its kind, and the time left on the lease of the (oldest) holder, in ms.
 
     `named`: the maximum number of holders, and of waiters, that the state lists.
@@ -33,7 +33,7 @@ async def fetch_any_lock_state(client: "AsyncClient", path: str, named: int) -> 
     return state, None if holder is None else await client.session_lease_left_ms(holder.session)
 
 
-async def fetch_pause_left_s(client: "AsyncClient", path: str) -> float:
+async def fetch_pause_left_s(client: AsyncClient, path: str) -> float:
     """Return for how many seconds the jobs that need a path are still paused; 0 if they are not."""
     try:
         return int((await client._core.driver().ask(PauseInfo(client._core.full_path(path)))).left_ms) / 1000
@@ -41,7 +41,7 @@ async def fetch_pause_left_s(client: "AsyncClient", path: str) -> float:
         return 0.0
 
 
-async def set_pause(client: "AsyncClient", path: str, seconds: float | None, keep_s: float = 0) -> float:
+async def set_pause(client: AsyncClient, path: str, seconds: float | None, keep_s: float = 0) -> float:
     """Pause a path, or end its pause with None; return how many seconds are left of it, or were."""
     pause = Pause(client._core.full_path(path), None if seconds is None else round(1000 * seconds), round(1000 * keep_s))
     return int((await client._core.driver().run(pause, pause.path)).left_ms) / 1000

@@ -18,7 +18,7 @@ from decimal import Decimal
 from fractions import Fraction
 from numbers import Number
 from pathlib import PurePosixPath
-from typing import Any, SupportsFloat, SupportsIndex, TypeAlias, TypeVar
+from typing import Any, SupportsFloat, SupportsIndex
 from urllib.parse import quote
 
 import msgspec
@@ -45,22 +45,21 @@ from coord_core.protocol.unions import Command, Operation, Query
 
 logger = logging.getLogger("coord.client")
 
-T = TypeVar("T")
 
 #: A duration, such as a timeout.
-Seconds: TypeAlias = SupportsFloat | timedelta
+type Seconds = SupportsFloat | timedelta
 
 #: An integer of any type, also `5.0`.
-IntLike: TypeAlias = SupportsIndex | float
+type IntLike = SupportsIndex | float
 
 #: The path of a resource.
-ResourcePath: TypeAlias = str | PurePosixPath
+type ResourcePath = str | PurePosixPath
 
 #: A value or a message.
-Data: TypeAlias = bytes | bytearray | memoryview
+type Data = bytes | bytearray | memoryview
 
 #: A sort key for waiters, such as the date of the data that they load.
-Order: TypeAlias = SupportsFloat | date | str
+type Order = SupportsFloat | date | str
 
 #: The lower limit for a duration that must not be 0.
 _SMALLEST_POSITIVE = math.ulp(0)
@@ -94,7 +93,7 @@ def check_limit(field: str, given: object) -> int:
     return max(0, check_int(field, given, -SAFE_INT_MAX))
 
 
-def warn_if_truncated(what: str, found: Sequence[T], total: int, limit: int) -> Sequence[T]:
+def warn_if_truncated[T](what: str, found: Sequence[T], total: int, limit: int) -> Sequence[T]:
     """Return a list from the cluster. Log a warning if the cluster has truncated it before the caller's `limit`."""
     if len(found) < min(total, limit):
         _warn_truncated(what, len(found))
@@ -118,7 +117,7 @@ def seconds(given: object) -> float:
         return math.nan  # True is refused: `acquire(True)` means "block" in `threading`, but would be a 1 s timeout here.
     try:
         return float(given)  # type: ignore[arg-type]
-    except (TypeError, ValueError, ArithmeticError):
+    except TypeError, ValueError, ArithmeticError:
         return math.nan
 
 
@@ -234,7 +233,7 @@ def no_generator_function(field: str, given: Any) -> None:
         raise InvalidRequest(message, field=field)
 
 
-def check_not_deferred(given: Callable[..., Any], result: T) -> T:
+def check_not_deferred[T](given: Callable[..., Any], result: T) -> T:
     """Return the result of a call.  Raise `InvalidRequest` if its work runs later, because a decorator hides what it is."""
     inner = inspect.unwrap(given)
     is_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)

@@ -124,7 +124,7 @@ class AsyncClient(AsyncResourceFactory):
         public = [name for name in vars(AsyncResourceFactory) if not name.startswith("_")]
         return any(getattr(type(self), name) is not getattr(AsyncClient, name) for name in public)
 
-    def _without_subclass(self) -> "AsyncClient":
+    def _without_subclass(self) -> AsyncClient:
         """Return the client for the pickle of a handle, whose path and options are final.  A subclass may not be picklable."""
         if not self._overrides_factory():
             return self

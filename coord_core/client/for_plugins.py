@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from coord_core.protocol.topics import TopicFetched
 
 
-def core_of(client: AsyncClient) -> "Core":
+def core_of(client: AsyncClient) -> Core:
     """Return the inside of a client, for queries and commands that have no public method."""
     return client._core
 
@@ -61,16 +61,16 @@ def keep_places_for_hand_off(client: AsyncClient) -> None:
     client._core.driver().is_leaving = lambda: task.cancelling() > 0
 
 
-def gather(client: "Client", calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:
+def gather(client: Client, calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:
     """Send several calls of a blocking client in one batch: see `Bridge.gather`."""
     return client._client.gather(calls)
 
 
-def commit_without_rewind(subscription: "Subscription[Any]") -> None:
+def commit_without_rewind(subscription: Subscription[Any]) -> None:
     """Commit now.  If that fails, the subscription repeats no message, as after an automatic commit."""
     subscription._client.run(subscription._inner._commit_without_rewind)
 
 
-async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> "TopicFetched":
+async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> TopicFetched:
     """Fetch one batch of a topic's records, with its first and next offset."""
     return await topic._fetch(start, None, records_max)

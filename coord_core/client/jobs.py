@@ -77,7 +77,7 @@ class Jobs:
         self._core = self._client.core
 
     @classmethod
-    def of(cls, part: Part) -> "Jobs":
+    def of(cls, part: Part) -> Jobs:
         """Return the jobs of the client that holds a part."""
         return cls(part.grant._client)
 
@@ -196,7 +196,7 @@ class Jobs:
                     raise meaning from error
                 raise
 
-    def _log_failure(self, path: str, answer: "asyncio.Future[Any]", *, is_awaited: bool) -> None:
+    def _log_failure(self, path: str, answer: asyncio.Future[Any], *, is_awaited: bool) -> None:
         error = None if answer.cancelled() else answer.exception()
         if error is not None and not is_awaited and self._core.driver().session.state is not SessionState.CLOSED:
             logger.error("the release of %s has failed, or was not confirmed: %s", path, error)

@@ -7,11 +7,10 @@ import inspect
 import logging
 from collections.abc import Callable, Mapping
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 logger = logging.getLogger("coord.client")
 
-F = TypeVar("F", bound=Callable[..., object])
 
 #: A client warns of at most this many paths for each kind of mistake, because a program may have a path for each of its records.
 WARNED_PATHS_MAX = 100
@@ -87,7 +86,7 @@ def add_advice(error: TypeError, method: Callable[..., object], keywords: Mappin
         error.args = (f"{message}: {_POSITIONAL_OPTIONS}",)
 
 
-def advises(method: F) -> F:
+def advises[F: Callable[..., object]](method: F) -> F:
     """Decorate a blocking method that makes a handle with `add_advice`.  Async methods call that in wrappers that they have."""
 
     @wraps(method)
@@ -101,7 +100,7 @@ def advises(method: F) -> F:
     return cast(F, call)
 
 
-def hides_catch_all(method: F) -> F:
+def hides_catch_all[F: Callable[..., object]](method: F) -> F:
     """Decorate a blocking acquire that passes `**unknown` to `unknown_keyword`: leave that parameter out of its signature.
 
     The wrapper of `advises` will not do here.  A signal handler could raise in it after the acquire, and the lock would stay held.

@@ -35,7 +35,7 @@ class PathTemplate:
         self._signature = signature
 
     @classmethod
-    def of(cls, path: str, function: Callable[..., Any]) -> "PathTemplate | None":
+    def of(cls, path: str, function: Callable[..., Any]) -> PathTemplate | None:
         """Return None if the path has no fields.  Raises `InvalidRequest` if a field is wrong, or seems to be mistyped."""
         if "{" not in path and "}" not in path:
             return None

@@ -1,6 +1,6 @@
 """`AsyncResourceFactory`: the methods of a client that return handles. `blocking.resource_factory` has the blocking form."""
 
-from typing import Any, SupportsFloat, TypeVar
+from typing import Any, SupportsFloat
 
 from coord_core.client.arguments import IntLike, Order, ResourcePath, Seconds, check_limit, path_prefix
 from coord_core.client.bus.bus import AsyncDistributedMessageBus
@@ -24,8 +24,6 @@ from coord_core.client.resources.topic_data import TopicListed
 from coord_core.client.resources.value import AsyncDistributedValue
 from coord_core.client.succession import Succession
 from coord_core.protocol.topics import TOPICS_LISTED_MAX, TopicList, TopicListing
-
-R = TypeVar("R")
 
 
 class AsyncResourceFactory:
@@ -365,7 +363,7 @@ class AsyncResourceFactory:
         """
         return AsyncDetachedLease(self._core, self._core._check_handle_path(path), token, session_id, name)
 
-    async def create(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
+    async def create[R](self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource, given its class, if the path is free or of that type.
 
             topic = await client.create("/orders", coord_core.AsyncDistributedTopic)
@@ -389,7 +387,7 @@ class AsyncResourceFactory:
             await handle.create()
         return handle
 
-    async def get(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
+    async def get[R](self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource that exists, given its class.
 
             await client.value("/settings/mode").set(b"read-only")

@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 from urllib.parse import unquote
 
 from coord_core import typos
@@ -23,9 +23,6 @@ from coord_core.errors import CoordError, InvalidUrl
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
 from coord_core.text import duration_ms
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: Half of the maximum path length, so that half remains for the names inside the namespace.
 NAMESPACE_BYTES_MAX = PATH_BYTES_MAX // 2
@@ -77,10 +74,10 @@ class ClientUrl:
     #: An alternative to `ca`: the public key of the CA that is derived from the cluster's secret.
     trust: str = ""
 
-    def __copy__(self) -> "ClientUrl":
+    def __copy__(self) -> ClientUrl:
         return self
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "ClientUrl":
+    def __deepcopy__(self, memo: dict[int, Any]) -> ClientUrl:
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -89,7 +86,7 @@ class ClientUrl:
         return type(self), tuple(getattr(self, each.name) for each in fields(self))
 
 
-def hides_url(function: Callable[P, T]) -> Callable[P, T]:
+def hides_url[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function that takes a URL: the traceback of its errors does not refer to the URL, which may contain the token.
 
     Error trackers and debuggers show the local variables of each function in a traceback.

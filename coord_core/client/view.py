@@ -1,7 +1,7 @@
 """`client.session`: the public view of a session, which any thread may read."""
 
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from coord_core.aliases import released_names
 from coord_core.client.arguments import function
@@ -12,8 +12,6 @@ from coord_core.errors import LostError
 from coord_core.protocol.locks import LockBroken
 from coord_core.system import clocks
 from coord_core.types import AttachmentId, SessionId
-
-T = TypeVar("T")
 
 
 @released_names("bind", listeners="_state_listeners", break_listeners="_lock_listeners")
@@ -129,12 +127,12 @@ class SessionView:
     def _lock_listeners(self) -> tuple[Callable[[LockBroken], object], ...]:
         return tuple(self._break_listeners.values())
 
-    def _share_listeners(self, other: "SessionView") -> None:
+    def _share_listeners(self, other: SessionView) -> None:
         """Call the listeners of another view, too."""
         self._listeners, self._break_listeners = other._listeners, other._break_listeners
 
 
-def _add_listener(listeners: dict[object, T], callback: T) -> Callable[[], None]:
+def _add_listener[T](listeners: dict[object, T], callback: T) -> Callable[[], None]:
     """Add a callback; return a function that removes it."""
     key = object()
     listeners[key] = callback

@@ -27,7 +27,7 @@ _UNKNOWN_AUTHORITY_ADVICE = (
 )
 
 
-def certificate_error(config: "ServerConfig") -> str:
+def certificate_error(config: ServerConfig) -> str:
     """Return why others will refuse the node's certificate; empty if no reason is known.
 
     The TLS files must be readable.  Without `tls.ca`, only the dates and the host names are checked, because it is not known which
@@ -36,7 +36,7 @@ def certificate_error(config: "ServerConfig") -> str:
     return _verification_error(config, ssl.VERIFY_DEFAULT, "others") or _certificate_names_error(config)
 
 
-def strict_verification_error(config: "ServerConfig") -> str:
+def strict_verification_error(config: ServerConfig) -> str:
     """Return why only clients will refuse a certificate that `certificate_error` has found right.
 
     `ssl.create_default_context` sets these flags, so certificates must follow RFC 5280.  Nodes do not check this.
@@ -44,7 +44,7 @@ def strict_verification_error(config: "ServerConfig") -> str:
     return _verification_error(config, ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN, "clients")
 
 
-def authority_warning(config: "ServerConfig") -> str:
+def authority_warning(config: ServerConfig) -> str:
     """Return a warning if a node has no authority for the certificates of nodes, or an access token that it does not need."""
     if config.has_secret and not config.tls.enabled and (config.token or config.token_file):
         where = f"token_file {config.token_file}" if config.token_file else "token"
@@ -57,7 +57,7 @@ def authority_warning(config: "ServerConfig") -> str:
     )
 
 
-def _certificate_names_error(config: "ServerConfig") -> str:
+def _certificate_names_error(config: ServerConfig) -> str:
     """Return why other nodes will refuse the certificate for the names in it."""
     tls = config.tls
     if tls.cert is None or tls.key is None or tls.ca is None:
@@ -88,7 +88,7 @@ def lenient() -> ssl.SSLContext:
     return context
 
 
-def _verification_error(config: "ServerConfig", flags: ssl.VerifyFlags, others: str) -> str:
+def _verification_error(config: ServerConfig, flags: ssl.VerifyFlags, others: str) -> str:
     tls = config.tls
     if tls.cert is None or tls.key is None:
         return ""
@@ -125,7 +125,7 @@ def shake_hands(asking: ssl.SSLContext, showing: ssl.SSLContext, host: str | Non
     return client
 
 
-def _advertised_hosts(config: "ServerConfig") -> list[str]:
+def _advertised_hosts(config: ServerConfig) -> list[str]:
     """Return the hosts to which clients and other nodes connect, without those of invalid addresses."""
     for_clients = config.advertise or config.listen
     for_nodes = config.peer_advertise or (config.advertise if config.shares_port else "") or config.peer_listen or config.listen

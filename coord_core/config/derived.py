@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -17,8 +17,6 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from coord_core.config.issuing import CURVE, NEVER, SigningKey, authority_certificate, host_name, issue, new_key, pem_of
 from coord_core.config.secret import server_name
-
-T = TypeVar("T")
 
 #: The order of the curve P-256 (NIST SP 800-186, 3.2.1.3).
 _CURVE_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -79,7 +77,7 @@ def _encode_base32(data: bytes) -> str:
     return base64.b32encode(data).decode().rstrip("=").lower()
 
 
-class Renewed(Generic[T]):
+class Renewed[T]:
     """Holds a value with a short-lived certificate, and recreates it on access once a third of the lifetime is over.
 
     There is no timer.  So the certificate is right, too, after the machine has slept or its clock was corrected.  If the clock goes

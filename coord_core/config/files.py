@@ -24,7 +24,7 @@ _PLACEHOLDER_TOKENS = frozenset({"token", "secret", "password"})
 EXPIRES_SOON: Final = timedelta(milliseconds=EXPIRES_SOON_MS)
 
 
-def file_errors(config: "ServerConfig") -> list[str]:
+def file_errors(config: ServerConfig) -> list[str]:
     """Return every error in the files with access tokens, the engine's file and the TLS files.
 
     The configuration may have other errors.
@@ -36,7 +36,7 @@ def file_errors(config: "ServerConfig") -> list[str]:
     return [*_token_errors(config), *_access_file_errors(config), *_engine_file_errors(config), *of_tls]
 
 
-def _token_errors(config: "ServerConfig") -> Iterator[str]:
+def _token_errors(config: ServerConfig) -> Iterator[str]:
     for read in (config.tokens, config.secrets):
         try:
             read()
@@ -44,7 +44,7 @@ def _token_errors(config: "ServerConfig") -> Iterator[str]:
             yield from error.details["faults"]
 
 
-def _access_file_errors(config: "ServerConfig") -> Iterator[str]:
+def _access_file_errors(config: ServerConfig) -> Iterator[str]:
     if config.access_file is not None:
         try:
             read_access_file(config.access_file)
@@ -52,7 +52,7 @@ def _access_file_errors(config: "ServerConfig") -> Iterator[str]:
             yield from error.details["faults"]
 
 
-def _engine_file_errors(config: "ServerConfig") -> Iterator[str]:
+def _engine_file_errors(config: ServerConfig) -> Iterator[str]:
     if config.engine_file is not None:
         try:
             config.engine_url()
@@ -60,7 +60,7 @@ def _engine_file_errors(config: "ServerConfig") -> Iterator[str]:
             yield from error.details["faults"]
 
 
-def secret_warnings(config: "ServerConfig", config_file: Path | None = None) -> list[str]:
+def secret_warnings(config: ServerConfig, config_file: Path | None = None) -> list[str]:
     """Return what makes the token, the node's key or the engine's password easy to get.
 
     The files must be readable; a node starts in spite of this.
@@ -92,7 +92,7 @@ def _has_permission_bit(file: Path | None, bit: int) -> bool:
     return False
 
 
-def access_warnings(config: "ServerConfig") -> Iterator[str]:
+def access_warnings(config: ServerConfig) -> Iterator[str]:
     """Yield what is wrong with an access file that can be used: others can change it, it may be cut off, or its tokens expire."""
     file, now = config.access_file, datetime.now(UTC)
     if file is None:

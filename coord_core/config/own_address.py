@@ -59,7 +59,7 @@ def _has_port(address: str) -> bool:
     return not address.endswith("]") and (address.count(":") == 1 or address.startswith("["))
 
 
-def with_ports(config: "ServerConfig") -> "ServerConfig":
+def with_ports(config: ServerConfig) -> ServerConfig:
     """Give advertised addresses without a port that of their entry in `nodes`, or else that on which the node listens."""
 
     def complete(address: str, listen: str) -> str:
@@ -84,7 +84,7 @@ def parse_nodes(value: object) -> tuple[str, ...]:
     return texts
 
 
-def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, object]:
+def defaults_of(config: ServerConfig, given: Iterable[str]) -> dict[str, object]:
     """Return the defaults, by key, that follow from the settings with the keys `given`.
 
     Raises `ValueError` if it is unknown which of `nodes` this node is.
@@ -112,7 +112,7 @@ def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, objec
     )
 
 
-def _own_entry(entries: Sequence[NodeEntry], config: "ServerConfig", *, has_listen: bool) -> NodeEntry | None:
+def _own_entry(entries: Sequence[NodeEntry], config: ServerConfig, *, has_listen: bool) -> NodeEntry | None:
     """Return this node's entry in `nodes`, or None if it has none.  Raises `ValueError` if that is ambiguous."""
     matches = _entries_for_this_node(entries, config, has_listen=has_listen)
     if not matches:
@@ -132,7 +132,7 @@ def _own_entry(entries: Sequence[NodeEntry], config: "ServerConfig", *, has_list
     raise ValueError(f"nodes has {own.host}, which is also the name of other machines: give each node an address")
 
 
-def _defaults_from_entry(own: NodeEntry, entries: Sequence[NodeEntry], config: "ServerConfig") -> dict[str, object]:
+def _defaults_from_entry(own: NodeEntry, entries: Sequence[NodeEntry], config: ServerConfig) -> dict[str, object]:
     listen = own.address if is_loopback(own.host) else f":{own.port}"
     defaults: dict[str, object] = {"name": own.name, "advertise": own.address, "listen": listen}
     if config.has_engine:
@@ -156,7 +156,7 @@ def _conflict_with_nodes(key: str) -> ValueError:
     return ValueError(f"nodes and {key} exclude each other: leave out {key}, or give founders and join instead of nodes")
 
 
-def _defaults_on_database(config: "ServerConfig", *, has_listen: bool) -> dict[str, object]:
+def _defaults_on_database(config: ServerConfig, *, has_listen: bool) -> dict[str, object]:
     """Return the defaults of a node that keeps its data in a database, and has no entry in `nodes`."""
     listen = config.listen if has_listen else f":{DEFAULT_PORT}"
     defaults: dict[str, object] = {"listen": listen}
@@ -167,7 +167,7 @@ def _defaults_on_database(config: "ServerConfig", *, has_listen: bool) -> dict[s
     return defaults
 
 
-def _entries_for_this_node(entries: Sequence[NodeEntry], config: "ServerConfig", *, has_listen: bool) -> list[NodeEntry]:
+def _entries_for_this_node(entries: Sequence[NodeEntry], config: ServerConfig, *, has_listen: bool) -> list[NodeEntry]:
     if named := [each for each in entries if each.name == config.name]:
         return named
     if config.advertise:
@@ -198,7 +198,7 @@ def _is_local_address(family: int, address: str) -> bool:
     return False
 
 
-def _reachable_host(config: "ServerConfig") -> str:
+def _reachable_host(config: ServerConfig) -> str:
     """Return the address from which this machine reaches the database, or else other machines; empty if there is none."""
     database = ""
     if config.engine_file is None or stamp_of(config.engine_file) != ONCE:
@@ -216,5 +216,5 @@ def _reachable_host(config: "ServerConfig") -> str:
 def _resolve_host(host: str) -> list[tuple[int, str]]:
     try:
         return [(family, str(where[0])) for family, _, _, _, where in socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []

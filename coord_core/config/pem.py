@@ -68,7 +68,7 @@ def ignore_invalid_server_names() -> None:
     """
     report = sys.unraisablehook
 
-    def hook(unraisable: "sys.UnraisableHookArgs") -> None:
+    def hook(unraisable: sys.UnraisableHookArgs) -> None:
         is_name = isinstance(unraisable.object, bytes) or "servername" in (unraisable.err_msg or "")
         if not (is_name and unraisable.exc_type is UnicodeDecodeError):
             report(unraisable)

@@ -3,10 +3,9 @@
 import os
 import stat
 from pathlib import Path
-from typing import TypeAlias
 
 #: A file's version: it stays equal while the file is unchanged.  None: the file cannot be found.
-Stamp: TypeAlias = tuple[int, ...] | None
+type Stamp = tuple[int, ...] | None
 #: The version stamp of a pipe, such as `--token-file <(pass coord)`.  A pipe can be read only once: a second read could block
 #: forever.
 ONCE: Stamp = ()
@@ -20,7 +19,7 @@ def stamp_of(path: str | Path) -> Stamp:
     """
     try:
         found = os.stat(path)
-    except (OSError, ValueError):  # a null byte in the path raises ValueError
+    except OSError, ValueError:  # a null byte in the path raises ValueError
         return None
     if not stat.S_ISREG(found.st_mode):
         return ONCE

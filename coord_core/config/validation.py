@@ -32,7 +32,7 @@ LOST_FOUNDER: Final = (
 )
 
 
-def faults_of(config: "ServerConfig") -> list[str]:
+def faults_of(config: ServerConfig) -> list[str]:
     """Return every error in the settings."""
     return [
         *_identity_errors(config),
@@ -52,7 +52,7 @@ def refuse(faults: list[str]) -> None:
         raise InvalidConfig("the configuration has faults:\n" + "\n".join(f"  - {fault}" for fault in faults), faults=faults)
 
 
-def _identity_errors(config: "ServerConfig") -> Iterator[str]:
+def _identity_errors(config: ServerConfig) -> Iterator[str]:
     if not config.name:
         yield "name is missing: give the addresses of all nodes with nodes, or a name that no other node of the cluster has"
     elif not NAME.fullmatch(config.name):
@@ -61,7 +61,7 @@ def _identity_errors(config: "ServerConfig") -> Iterator[str]:
         yield "data_dir is missing: give a directory for this node's data, or the URL of a database with engine"
 
 
-def _engine_errors(config: "ServerConfig") -> Iterator[str]:
+def _engine_errors(config: ServerConfig) -> Iterator[str]:
     """Yield the settings that do not go together with an engine.  No message has the URL, because it may have a password."""
     if not config.has_engine:
         return
@@ -89,7 +89,7 @@ def engine_url_error(url: str) -> str:
     return f"expected a URL that starts with {'://, '.join(ENGINES)}://, such as postgresql://user:password@host/database"
 
 
-def _address_errors(config: "ServerConfig") -> Iterator[str]:
+def _address_errors(config: ServerConfig) -> Iterator[str]:
     for key in ("listen", "peer_listen", "advertise", "peer_advertise", "http"):
         value = getattr(config, key)
         if value and (fault := _address_error(value, advertised=key.endswith("advertise"))):
@@ -127,7 +127,7 @@ def host_of(address: str) -> str | None:
         return None
 
 
-def _bootstrap_errors(config: "ServerConfig") -> Iterator[str]:
+def _bootstrap_errors(config: ServerConfig) -> Iterator[str]:
     if config.init and config.join:
         yield (
             "init and join exclude each other: set init on the one node that forms the cluster, and join on all others.  If this "
@@ -147,7 +147,7 @@ def _bootstrap_errors(config: "ServerConfig") -> Iterator[str]:
         yield f"founder {name!r} is named twice: give every node a unique name"
 
 
-def _security_errors(config: "ServerConfig") -> Iterator[str]:
+def _security_errors(config: ServerConfig) -> Iterator[str]:
     tls = config.tls
     if (tls.cert is None) != (tls.key is None):
         yield "tls.cert and tls.key go together: set both or none"
@@ -182,12 +182,12 @@ def _security_errors(config: "ServerConfig") -> Iterator[str]:
             )
 
 
-def _console_errors(config: "ServerConfig") -> Iterator[str]:
+def _console_errors(config: ServerConfig) -> Iterator[str]:
     if config.console and not config.console.startswith(("http://", "https://")):
         yield f"console {config.console!r} must be a URL, such as https://coord.example.com"
 
 
-def _audit_errors(config: "ServerConfig") -> Iterator[str]:
+def _audit_errors(config: ServerConfig) -> Iterator[str]:
     topic = config.audit_topic
     if topic and not (topic.startswith("/") and len(topic) > 1 and topic.isprintable() and len(topic.encode()) <= PATH_BYTES_MAX):
         yield f"audit_topic {topic!r} must be the path of a topic, such as /audit"
@@ -198,7 +198,7 @@ def _is_loopback(address: str) -> bool:
     return host is None or is_loopback(host)  # an invalid address is reported elsewhere
 
 
-def _number_errors(config: "ServerConfig") -> Iterator[str]:
+def _number_errors(config: ServerConfig) -> Iterator[str]:
     raft, limits = config.raft, config.limits
     for section, values in (("raft", raft), ("limits", limits), ("snapshots", config.snapshots)):
         for one in fields(values):
@@ -220,7 +220,7 @@ def _number_errors(config: "ServerConfig") -> Iterator[str]:
         yield "limits.peer_frame_bytes_max is below limits.client_frame_bytes_max: nodes must pass on what clients may send"
 
 
-def _storage_errors(config: "ServerConfig") -> Iterator[str]:
+def _storage_errors(config: ServerConfig) -> Iterator[str]:
     storage = config.storage
     if storage.reserve_bytes < RESERVE_BYTES_MIN:
         yield f"storage.reserve_bytes must be at least {RESERVE_BYTES_MIN}"

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
@@ -35,8 +35,6 @@ from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import REASON_BYTES_MAX
 from coord_core.text import command_line, show_duration
 from coord_core.types import NodeId
-
-T = TypeVar("T")
 
 #: Some actions wait until programs have stopped.  After this time, the page responds and the action continues in the background.
 ACTION_TIMEOUT_S = 5.0
@@ -495,7 +493,7 @@ async def _run_action(recorder: Recorder, proposal: Proposal, choices: Mapping[s
     return f"“{proposal.button}” was started, and has not finished yet. If it fails, the page Events says why."
 
 
-def _start_background_task(visit: Visit, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+def _start_background_task[T](visit: Visit, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start an asyncio task that may outlive the request."""
     task = asyncio.create_task(work)
     background_tasks: set[asyncio.Task[Any]] = visit.request.app.state.background_tasks
@@ -505,7 +503,7 @@ def _start_background_task(visit: Visit, work: Coroutine[Any, Any, T]) -> "async
     return task
 
 
-def _retrieve_exception(acting: "asyncio.Task[Any]") -> None:
+def _retrieve_exception(acting: asyncio.Task[Any]) -> None:
     """Retrieve the task's exception, so that asyncio does not log it as never retrieved."""
     if not acting.cancelled():
         acting.exception()

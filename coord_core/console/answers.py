@@ -10,11 +10,9 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from coord_core.errors import RetryableError, Unavailable
-
-T = TypeVar("T")
 
 #: A cached response is reused for this long.
 FRESH_S = 1.0
@@ -57,7 +55,7 @@ class Answers:
     def __init__(self) -> None:
         self._entries: OrderedDict[Hashable, _CacheEntry] = OrderedDict()
 
-    async def get(
+    async def get[T](
         self,
         question: Hashable,
         ask: Callable[[], Awaitable[T]],

@@ -54,7 +54,7 @@ class Record:
         return self.event.endswith("refused")
 
 
-async def readable_topics(client: AsyncClient, rights: "Rights", of_nodes: str, namespace: str) -> tuple[Sequence[str], bool]:
+async def readable_topics(client: AsyncClient, rights: Rights, of_nodes: str, namespace: str) -> tuple[Sequence[str], bool]:
     """Return the topics that may have records, and whether there may be more.  `namespace`: of the console."""
     listed = await client.topics(f"{namespace}/", SEARCHED_MAX)
     usual = (each + NAMESPACE_AUDIT_TOPIC for each in (namespace, *(rights.namespaces or ("",))))
@@ -81,7 +81,7 @@ async def read_newest_records(client: AsyncClient, paths: Sequence[str]) -> Sequ
 def _parse_record(message: TopicMessage, topic: str) -> Record | None:
     try:
         fields = json.loads(message.payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     # Skip messages that are not audit records, because an application may use a topic of the same name.
     if not isinstance(fields, dict) or not fields.keys() >= {"event", "node"}:
@@ -115,7 +115,7 @@ def _parse_time(text: str) -> datetime | None:
     return found if found.tzinfo else None
 
 
-def topic_for(rights: "Rights", of_nodes: str, path: str) -> str:
+def topic_for(rights: Rights, of_nodes: str, path: str) -> str:
     """Return the topic for a visitor's records about a path.  `of_nodes`: the setting `audit_topic`."""
     if of_nodes and rights.may(Role.USE, of_nodes):
         return of_nodes
@@ -127,7 +127,7 @@ def topic_for(rights: "Rights", of_nodes: str, path: str) -> str:
 class Recorder:
     """Writes the records of one action."""
 
-    visit: "Visit"
+    visit: Visit
     topic: str
     #: The name of the visitor's access token.
     token: str

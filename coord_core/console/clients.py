@@ -30,7 +30,7 @@ _CLOSE_TIMEOUT_S = 0.5
 
 
 class _ClientEntry:
-    def __init__(self, opening: "asyncio.Task[AsyncClient]") -> None:
+    def __init__(self, opening: asyncio.Task[AsyncClient]) -> None:
         self.opening = opening
         self.used_s = time.monotonic()
 

@@ -45,7 +45,7 @@ class CookieCipher:
         self._fernet = Fernet(key)
 
     @classmethod
-    def read(cls, file: Path | None) -> "CookieCipher":
+    def read(cls, file: Path | None) -> CookieCipher:
         """Raises `InvalidConfig`."""
         if file is None:
             return cls()
@@ -68,7 +68,7 @@ class CookieCipher:
         """Return the access token; empty if the cookie is too old, or from a console with another key."""
         try:
             return self._fernet.decrypt(cookie, COOKIE_MAX_AGE_S).decode()
-        except (InvalidToken, ValueError):
+        except InvalidToken, ValueError:
             return ""
 
 

@@ -34,5 +34,5 @@ def _end_of_value(text: str, start: int) -> int:
         return start + len(MASKED)
     try:
         return _decode(text, start)[1]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return len(text)

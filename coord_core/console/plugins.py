@@ -132,30 +132,30 @@ class Plugin:
         """Return the key under which work waits for a lock in one of its parking lots."""
         return None
 
-    async def frame(self, visit: "Visit") -> Frame:
+    async def frame(self, visit: Visit) -> Frame:
         """Raises nothing: pages are also shown during an outage."""
         return Frame()
 
-    async def home(self, visit: "Visit") -> Home | None:
+    async def home(self, visit: Visit) -> Home | None:
         return None
 
-    async def problems(self, visit: "Visit") -> Sequence[WorkProblem]:
+    async def problems(self, visit: Visit) -> Sequence[WorkProblem]:
         return ()
 
-    async def metrics(self, visit: "Visit") -> Sequence[Metric]:
+    async def metrics(self, visit: Visit) -> Sequence[Metric]:
         return ()
 
-    async def work(self, visit: "Visit") -> Sequence[Section]:
+    async def work(self, visit: Visit) -> Sequence[Section]:
         """Return the plugin's sections of the page Work."""
         return ()
 
-    async def search(self, visit: "Visit", text: str) -> Sequence[Section]:
+    async def search(self, visit: Visit, text: str) -> Sequence[Section]:
         return ()
 
-    async def lock(self, visit: "Visit", path: str, labels: Sequence[str]) -> LockNotes:
+    async def lock(self, visit: Visit, path: str, labels: Sequence[str]) -> LockNotes:
         return LockNotes()
 
-    async def titles(self, visit: "Visit", parties: Sequence[PathAndLabel]) -> Mapping[PathAndLabel, str]:
+    async def titles(self, visit: Visit, parties: Sequence[PathAndLabel]) -> Mapping[PathAndLabel, str]:
         """Return what pages show before the labels that are only ids, such as "shop.report on w1@host"."""
         return {}
 
@@ -182,29 +182,29 @@ class Plugins:
         plugin = self.of_lot(lot)
         return piece_id if plugin is None else plugin.label_of(piece_id)
 
-    async def frame(self, visit: "Visit") -> Frame:
+    async def frame(self, visit: Visit) -> Frame:
         found = await asyncio.gather(*(plugin.frame(visit) for plugin in self.all))
         return Frame([item for each in found for item in each.menu], {name for each in found for name in each.hidden})
 
-    async def homes(self, visit: "Visit") -> Sequence[Home]:
+    async def homes(self, visit: Visit) -> Sequence[Home]:
         return list(filter(None, await asyncio.gather(*(plugin.home(visit) for plugin in self.all))))
 
-    async def metrics(self, visit: "Visit") -> Sequence[Metric]:
+    async def metrics(self, visit: Visit) -> Sequence[Metric]:
         return [each for own in await asyncio.gather(*(plugin.metrics(visit) for plugin in self.all)) for each in own]
 
-    async def problems(self, visit: "Visit") -> Sequence[WorkProblem]:
+    async def problems(self, visit: Visit) -> Sequence[WorkProblem]:
         """Return the problems of all plugins, the most severe first."""
         found = await asyncio.gather(*(plugin.problems(visit) for plugin in self.all))
         problems = [each for own in found for each in own]
         return sorted(problems, key=lambda each: (LEVELS.index(each.level), not each.may_be_headline))
 
-    async def work(self, visit: "Visit") -> Sequence[Section]:
+    async def work(self, visit: Visit) -> Sequence[Section]:
         return [each for own in await asyncio.gather(*(plugin.work(visit) for plugin in self.all)) for each in own]
 
-    async def search(self, visit: "Visit", text: str) -> Sequence[Section]:
+    async def search(self, visit: Visit, text: str) -> Sequence[Section]:
         return [each for own in await asyncio.gather(*(plugin.search(visit, text) for plugin in self.all)) for each in own]
 
-    async def lock(self, visit: "Visit", path: str, labels: Sequence[str]) -> LockNotes:
+    async def lock(self, visit: Visit, path: str, labels: Sequence[str]) -> LockNotes:
         found = await asyncio.gather(*(plugin.lock(visit, path, labels) for plugin in self.all))
         links = {label: link for notes in found for label, link in notes.links.items()}
         sections = [each for notes in found for each in notes.sections]
@@ -212,7 +212,7 @@ class Plugins:
         instead_of_break = next(filter(None, (notes.instead_of_break for notes in found)), "")
         return LockNotes(links, sections, buttons, instead_of_break=instead_of_break)
 
-    async def titles(self, visit: "Visit", parties: Sequence[PathAndLabel]) -> Mapping[PathAndLabel, str]:
+    async def titles(self, visit: Visit, parties: Sequence[PathAndLabel]) -> Mapping[PathAndLabel, str]:
         labelled = [(path, label) for path, label in parties if label]
         if not labelled:
             return {}

@@ -10,7 +10,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,7 +25,6 @@ from coord_core.protocol.locks import ListCursor, ListedLock, LockParty
 if TYPE_CHECKING:
     from coord_core.health.explain import AnyLockState, AnyParty
 
-T = TypeVar("T")
 
 #: Rows per page.
 ROWS = 100
@@ -50,7 +49,7 @@ class WaiterMatch:
     """A waiter that a search has found."""
 
     path: str
-    party: "AnyParty"
+    party: AnyParty
     #: The position in the queue.  0: the waiter is next.
     position: int
 
@@ -163,7 +162,7 @@ class _SearchFilter:
         owner = row.holder.owner if row.holder is not None else row.closed.owner if row.closed is not None else None
         return self.matches_name(row.path) or (owner is not None and self._matches_owner(owner))
 
-    def matches(self, party: "AnyParty") -> bool:
+    def matches(self, party: AnyParty) -> bool:
         return party.session == self._session if self._session is not None else self._matches_owner(party.owner)
 
     def matches_name(self, name: str) -> bool:
@@ -213,7 +212,7 @@ async def _find_waiters(client: AsyncClient, wanted: _SearchFilter) -> tuple[lis
     return found[:ROWS], is_partial or any(row.waiters_total > SEARCHED_WAITERS_MAX for row in queues.rows)
 
 
-async def _read_rows(
+async def _read_rows[T](
     rows: list[ListedLock], max_rows: int, read_row: Callable[[ListedLock], Awaitable[list[T]]]
 ) -> tuple[list[T], bool]:
     """Return what `read_row` finds in the first `max_rows` rows, and whether rows were left out or failed."""
@@ -228,7 +227,7 @@ async def _read_rows(
     return found, is_partial
 
 
-async def _read_state(client: AsyncClient, path: str, kind: str, holders: int, waiters: int) -> "AnyLockState":
+async def _read_state(client: AsyncClient, path: str, kind: str, holders: int, waiters: int) -> AnyLockState:
     if kind == "semaphore":
         return await client.semaphore(path, 1).state(holders, waiters)
     if kind == "read-write lock":

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
@@ -42,8 +42,6 @@ from coord_core.errors import (
 from coord_core.health.document import document
 from coord_core.health.report import ClusterReport
 from coord_core.health.verdict import Verdict, judge
-
-T = TypeVar("T")
 
 #: Timeout of the status request to each node.  A node that hangs takes this long.
 STATUS_TIMEOUT_S = 1.0
@@ -129,7 +127,7 @@ class Visit:
         self.menu, self.mask = Menu(), Mask()
         self.is_logged_in = bool(token)
 
-    async def ask(
+    async def ask[T](
         self,
         question: Hashable,
         ask: Callable[[AsyncClient], Awaitable[T]],
@@ -150,7 +148,7 @@ class Visit:
         self._record_staleness(outdated)
         return answer
 
-    async def ask_for_frame(self, question: Hashable, ask: Callable[[AsyncClient], Awaitable[T]], fresh_s: float) -> T | None:
+    async def ask_for_frame[T](self, question: Hashable, ask: Callable[[AsyncClient], Awaitable[T]], fresh_s: float) -> T | None:
         """As `ask`, for what every page needs.  Returns None if nothing is known."""
         try:
             return (

@@ -11,6 +11,8 @@ that match it.
 A row that is deleted has no token to compare with. So the column protects rows that stay, and `SqlFences` protects the others.
 """
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, TypeGuard
@@ -57,7 +59,7 @@ class FencedColumn:
             a program that inserts it may undo that deletion.
     """
 
-    def __init__(self, column: "sa.Column[Any]", *, row_required: bool | None = None) -> None:
+    def __init__(self, column: sa.Column[Any], *, row_required: bool | None = None) -> None:
         if not isinstance(column.type, sa.Integer) or isinstance(column.type, sa.SmallInteger):
             raise InvalidRequest(f"{column} must be a BigInteger: its type {column.type!r} is too small for tokens", field="column")
         self._column = column
@@ -125,13 +127,13 @@ class FencedColumn:
             )
 
     async def execute_async(
-        self, db: "AsyncConnection | AsyncSession", statement: sa.Update, holding: Holding, *, name: str | None = None
+        self, db: AsyncConnection | AsyncSession, statement: sa.Update, holding: Holding, *, name: str | None = None
     ) -> int:
         """`execute` for an asynchronous connection or session."""
         return await db.run_sync(lambda sync: self.execute(sync, statement, holding, name=name))
 
     def _compare_tokens(
-        self, connection: sa.Connection, statement: sa.Update, keys: "list[BinaryExpression[Any]]", fencing: Fencing
+        self, connection: sa.Connection, statement: sa.Update, keys: list[BinaryExpression[Any]], fencing: Fencing
     ) -> bool:
         """Raise `StaleToken` if a row has a greater token; return whether there are rows with these keys."""
         column = self._column
@@ -158,24 +160,24 @@ class FencedColumn:
         return bool(tokens)
 
 
-def _token_literal(fencing: Fencing) -> "BindParameter[int]":
+def _token_literal(fencing: Fencing) -> BindParameter[int]:
     """Return the token as a value of 64 bits, also if the program declares the column as an Integer."""
     return sa.literal(fencing.token, sa.BigInteger)
 
 
-def _values_without_onupdate(column: "sa.Column[Any]") -> dict[Any, Any]:
+def _values_without_onupdate(column: sa.Column[Any]) -> dict[Any, Any]:
     """Return values that keep what an UPDATE would otherwise set by `onupdate`, such as the time of the last change."""
     return {each: each for each in column.table.columns if getattr(each, "onupdate", None) is not None}
 
 
-def _conditions_on_key(statement: sa.Update) -> "list[BinaryExpression[Any]]":
+def _conditions_on_key(statement: sa.Update) -> list[BinaryExpression[Any]]:
     """Return the conditions of the WHERE clause that name rows by primary key; none unless they name each column of the key."""
     key = statement.table.primary_key
     found = [each for each in _split_and_conditions(statement.whereclause) if _is_key_condition(each, key)]
     return found if {each.left.key for each in found} == {column.key for column in key} else []
 
 
-def _split_and_conditions(condition: "ColumnElement[Any] | None") -> "Iterator[ColumnElement[Any]]":
+def _split_and_conditions(condition: ColumnElement[Any] | None) -> Iterator[ColumnElement[Any]]:
     """Return the conditions that must all be true."""
     if isinstance(condition, BooleanClauseList) and condition.operator is operators.and_:
         for each in condition.clauses:
@@ -184,7 +186,7 @@ def _split_and_conditions(condition: "ColumnElement[Any] | None") -> "Iterator[C
         yield condition
 
 
-def _is_key_condition(condition: "ColumnElement[Any]", key: Any) -> "TypeGuard[BinaryExpression[Any]]":
+def _is_key_condition(condition: ColumnElement[Any], key: Any) -> TypeGuard[BinaryExpression[Any]]:
     """Return whether the condition is `column == value` or `column.in_(values)`, for a column of the primary key."""
     return (
         isinstance(condition, BinaryExpression)

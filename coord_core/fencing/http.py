@@ -23,7 +23,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from http import HTTPStatus
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
 from coord_core.errors import InvalidRequest, StaleToken
@@ -96,12 +96,12 @@ def raise_if_stale(status: int, body: bytes | str) -> None:
 #: Key under which the application finds the `Fencing` of its request, if there is one.
 KEY = "coord.fencing"
 
-Scope: TypeAlias = MutableMapping[str, Any]
-Receive: TypeAlias = Callable[[], Awaitable[MutableMapping[str, Any]]]
-Send: TypeAlias = Callable[[MutableMapping[str, Any]], Awaitable[None]]
-AsgiApp: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
-StartResponse: TypeAlias = Callable[..., Any]
-WsgiApp: TypeAlias = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
+type Scope = MutableMapping[str, Any]
+type Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
+type Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
+type AsgiApp = Callable[[Scope, Receive, Send], Awaitable[None]]
+type StartResponse = Callable[..., Any]
+type WsgiApp = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 
 
 class Store(Protocol):

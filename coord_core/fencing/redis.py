@@ -19,13 +19,15 @@ a script records a unique id (`_HAS_RUN`), and the script does not run twice wit
 The client may be redis-py's or valkey-py's. Neither is imported here.
 """
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import hashlib
 import logging
 import secrets
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from coord_core.errors import InvalidRequest, OutcomeUnknown
@@ -41,7 +43,7 @@ PREFIX = "coord:fence:"
 #: How often the guards read the eviction policy.
 _POLICY_REFRESH_S = 60.0
 
-Value: TypeAlias = "str | bytes | int | float"
+type Value = str | bytes | int | float
 
 # KEYS[1]: the fence key.  ARGV[1]: the fencing token.  ARGV[2]: its TTL in milliseconds, or "".  The caller's keys and arguments
 # follow.
@@ -90,7 +92,7 @@ class _GuardedScript:
     sha1: str
 
     @classmethod
-    def around(cls, body: str, *, once: bool = False) -> "_GuardedScript":
+    def around(cls, body: str, *, once: bool = False) -> _GuardedScript:
         text = _GUARD_SCRIPT_TEMPLATE.replace("<HAS_RUN>", _HAS_RUN if once else "").replace("<RUNS>", _MARK_AS_RUN if once else "")
         text = text.replace("<FIRST>", "3" if once else "2").replace("<BODY>", body)
         return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
@@ -187,7 +189,7 @@ class RedisFences(_RedisFencesBase):
             evicts keys that expire (`maxmemory-policy volatile-...`).
     """
 
-    def __init__(self, client: "Redis", *, prefix: str = PREFIX, keep_ms: int | None = None) -> None:
+    def __init__(self, client: Redis, *, prefix: str = PREFIX, keep_ms: int | None = None) -> None:
         super().__init__(client, prefix, keep_ms)
         self._client = client
 
@@ -259,7 +261,7 @@ class RedisFences(_RedisFencesBase):
 class AsyncRedisFences(_RedisFencesBase):
     """`RedisFences` for a `redis.asyncio.Redis`."""
 
-    def __init__(self, client: "AsyncRedis", *, prefix: str = PREFIX, keep_ms: int | None = None) -> None:
+    def __init__(self, client: AsyncRedis, *, prefix: str = PREFIX, keep_ms: int | None = None) -> None:
         super().__init__(client, prefix, keep_ms)
         self._client = client
 

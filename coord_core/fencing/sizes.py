@@ -62,7 +62,7 @@ class TokenColumn:
         locks: The guard relies on the lock of the row until the transaction ends.
     """
 
-    def __init__(self, column: "sa.Column[Any]", *, locks: bool) -> None:
+    def __init__(self, column: sa.Column[Any], *, locks: bool) -> None:
         self._column = column
         self._locks = locks
 

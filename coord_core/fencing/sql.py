@@ -15,9 +15,11 @@ SQLite: the statement is a write, and there is one writer at a time. A writer th
 "database is locked", and nothing is written.
 """
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql, sqlite
@@ -40,8 +42,6 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
     from sqlalchemy.orm import sessionmaker
 
-_S = TypeVar("_S", bound=Session)
-_A = TypeVar("_A", bound="AsyncSession")
 
 # The default collations of MariaDB and MySQL treat "/A" and "/a" as the same name.
 _NAME_COLUMN_TYPE = sa.String(NAME_BYTES_MAX).with_variant(
@@ -98,7 +98,7 @@ class SqlFences:
                 if not self._table_exists(connection):
                     raise
 
-    async def create_async(self, engine: "AsyncEngine") -> None:
+    async def create_async(self, engine: AsyncEngine) -> None:
         """`create` for an asynchronous engine."""
         try:
             async with engine.begin() as connection:
@@ -137,7 +137,7 @@ class SqlFences:
         if newest > fencing.token:
             raise stale(fencing, newest)
 
-    async def guard_async(self, db: "AsyncConnection | AsyncSession", holding: Holding, *, name: str | None = None) -> None:
+    async def guard_async(self, db: AsyncConnection | AsyncSession, holding: Holding, *, name: str | None = None) -> None:
         """`guard` for an asynchronous connection or session."""
         await db.run_sync(lambda sync: self.guard(sync, holding, name=name))
 
@@ -145,7 +145,9 @@ class SqlFences:
     def begin(self, engine: sa.Engine, holding: Holding, *, name: str | None = None) -> AbstractContextManager[sa.Connection]: ...
 
     @overload
-    def begin(self, engine: "sessionmaker[_S]", holding: Holding, *, name: str | None = None) -> AbstractContextManager[_S]: ...
+    def begin[S: Session](
+        self, engine: sessionmaker[S], holding: Holding, *, name: str | None = None
+    ) -> AbstractContextManager[S]: ...
 
     @contextmanager
     def begin(self, engine: Any, holding: Holding, *, name: str | None = None) -> Iterator[Any]:
@@ -183,13 +185,13 @@ class SqlFences:
 
     @overload
     def begin_async(
-        self, engine: "AsyncEngine", holding: Holding, *, name: str | None = None
-    ) -> "AbstractAsyncContextManager[AsyncConnection]": ...
+        self, engine: AsyncEngine, holding: Holding, *, name: str | None = None
+    ) -> AbstractAsyncContextManager[AsyncConnection]: ...
 
     @overload
-    def begin_async(
-        self, engine: "async_sessionmaker[_A]", holding: Holding, *, name: str | None = None
-    ) -> "AbstractAsyncContextManager[_A]": ...
+    def begin_async[A: AsyncSession](
+        self, engine: async_sessionmaker[A], holding: Holding, *, name: str | None = None
+    ) -> AbstractAsyncContextManager[A]: ...
 
     @asynccontextmanager
     async def begin_async(self, engine: Any, holding: Holding, *, name: str | None = None) -> AsyncIterator[Any]:
@@ -218,7 +220,7 @@ class SqlFences:
         found: int | None = db.execute(sa.select(self.table.c.token).where(self.table.c.name == name)).scalar()
         return found
 
-    def store(self, engine: sa.Engine) -> "SqlFenceStore":
+    def store(self, engine: sa.Engine) -> SqlFenceStore:
         """Return a store for `WsgiFencing` and `AsgiFencing`; each request is one transaction."""
         return SqlFenceStore(self, engine)
 

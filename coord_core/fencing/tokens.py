@@ -6,7 +6,7 @@ not contain the client's namespace: two applications that share a store and use 
 
 import operator
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from coord_core.errors import InvalidRequest, LeadershipLost, LockLost, StaleToken
 
@@ -30,7 +30,7 @@ class HasEpoch(Protocol):
     def epoch(self) -> int | None: ...
 
 
-Holding: TypeAlias = HasToken | HasEpoch | int
+type Holding = HasToken | HasEpoch | int
 
 
 @dataclass(frozen=True, slots=True)

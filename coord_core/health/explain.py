@@ -4,7 +4,7 @@ Durations come from the cluster.  Times of day are calculated from them with thi
 """
 
 import time
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from coord_core.text import show_duration
 
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from coord_core.protocol.semaphores import SemaphoreParty, SemaphoreState
 
     #: The state of a lock of any kind, and one of its holders or waiters.
-    AnyLockState: TypeAlias = LockState | SemaphoreState | ReadWriteState | BarrierState
-    AnyParty: TypeAlias = LockParty | SemaphoreParty | ReadWriteParty
+    type AnyLockState = LockState | SemaphoreState | ReadWriteState | BarrierState
+    type AnyParty = LockParty | SemaphoreParty | ReadWriteParty
 
 
 #: The text for each value of `LastHolder.how`.
@@ -40,18 +40,18 @@ WAIT_REASONS = {
 }
 
 
-def owner_text(owner: "Owner") -> str:
+def owner_text(owner: Owner) -> str:
     """Return `host:pid label` for tables and JSON; without a pid for a program that uses HTTP."""
     process = f"{owner.host}:{owner.pid}" if owner.pid else owner.host
     return process + (f" {owner.label}" if owner.label else "")
 
 
-def process_text(owner: "Owner") -> str:
+def process_text(owner: Owner) -> str:
     """Return `pid 4711 on host`.  A program that uses HTTP has no pid here, and its host is the address of its request."""
     return f"pid {owner.pid} on {owner.host}" if owner.pid else f"over HTTP from {owner.host}"
 
 
-def owner_in_sentence(owner: "Owner", *facts: str) -> str:
+def owner_in_sentence(owner: Owner, *facts: str) -> str:
     """Return `label (pid 4711 on host, FACTS)` for a sentence; without a label, `pid 4711 on host (FACTS)`."""
     process = process_text(owner)
     if not owner.label:
@@ -72,7 +72,7 @@ def shown_metadata(metadata: bytes) -> str:
     return f"{station.endpoint} takes {', '.join(station.consumers) or 'nothing'}"
 
 
-def kind_of(state: "AnyLockState") -> str:
+def kind_of(state: AnyLockState) -> str:
     """Return the kind of lock.  The types are not imported here, to keep commands fast."""
     kinds = {"closed": "lock", "limit": "semaphore", "parties": "barrier"}
     return next((kind for field, kind in kinds.items() if hasattr(state, field)), "read-write lock")
@@ -105,7 +105,7 @@ def explain(name: str, state: Any, lease_left_ms: int | None) -> str:
     return explain_read_write(name, state, lease_left_ms)
 
 
-def explain_lock(name: str, state: "LockState", lease_left_ms: int | None) -> str:
+def explain_lock(name: str, state: LockState, lease_left_ms: int | None) -> str:
     """Explain the state of a lock.  `lease_left_ms`: time left on the lease of the holder's session, if known."""
     if state.closed is not None:
         return f"{name} is {_describe_closure(state.closed)}; {_describe_waiters(state)}."
@@ -130,14 +130,14 @@ def explain_pause(left_s: float) -> str:
     return f"Celery tasks with this limit are paused {until}.  Other programs can still take it."
 
 
-def explain_last_holder(last: "LastHolder") -> str:
+def explain_last_holder(last: LastHolder) -> str:
     """Describe who held a lock last, from when to when, and how that ended."""
     holder = owner_in_sentence(last.owner, f"session {last.session}", f"token {last.token}")
     start = _format_time_of_day(-(last.ago_ms + last.held_ms) / 1000)
     return f"The previous holder was {holder}, from {start} to {_describe_since(last.ago_ms)}.  Then {how_it_ended(last)}."
 
 
-def how_it_ended(last: "LastHolder") -> str:
+def how_it_ended(last: LastHolder) -> str:
     if last.opened_by is None:
         return _describe_end_of_hold(last)
     by = owner_in_sentence(last.opened_by)
@@ -146,7 +146,7 @@ def how_it_ended(last: "LastHolder") -> str:
     )
 
 
-def _describe_end_of_hold(last: "LastHolder") -> str:
+def _describe_end_of_hold(last: LastHolder) -> str:
     if last.how == "closed" and not last.owner.pid:  # Over HTTP, a release closes the session.
         return "it gave back its lease, or an operator closed its session"
     if last.broken_by is not None:
@@ -154,7 +154,7 @@ def _describe_end_of_hold(last: "LastHolder") -> str:
     return _END_REASON_TEXTS.get(last.how, f"it ended ({last.how})")
 
 
-def explain_semaphore(name: str, state: "SemaphoreState", lease_left_ms: int | None) -> str:
+def explain_semaphore(name: str, state: SemaphoreState, lease_left_ms: int | None) -> str:
     """Explain the state of a semaphore.  `lease_left_ms`: time left on the oldest holder's lease, if known."""
     if state.limit is None:
         return f"{name} is free: nobody holds it."
@@ -165,7 +165,7 @@ def explain_semaphore(name: str, state: "SemaphoreState", lease_left_ms: int | N
     return f"{taken}, the oldest by {_describe_holder_or_waiter(state.holders[0])}{_describe_lease(lease_left_ms)}; {waiting}."
 
 
-def explain_read_write(name: str, state: "ReadWriteState", lease_left_ms: int | None) -> str:
+def explain_read_write(name: str, state: ReadWriteState, lease_left_ms: int | None) -> str:
     """Explain the state of a read-write lock.  `lease_left_ms`: time left on the oldest holder's lease, if known."""
     if not state.holders:
         return f"{name} is free: nobody reads or writes."
@@ -175,7 +175,7 @@ def explain_read_write(name: str, state: "ReadWriteState", lease_left_ms: int | 
     return f"{name} is {how}; {waiting}{', to write' if state.waiters and state.waiters[0].writes else ''}."
 
 
-def explain_barrier(name: str, state: "BarrierState") -> str:
+def explain_barrier(name: str, state: BarrierState) -> str:
     if not state.parties:
         return f"{name} is free: nobody waits at it."
     missing = state.parties - state.waiters_total
@@ -183,12 +183,12 @@ def explain_barrier(name: str, state: "BarrierState") -> str:
     return f"{name} opens when {missing} more of {state.parties} have arrived; {waiters}."
 
 
-def _describe_holder_or_waiter(party: "LockParty | SemaphoreParty | ReadWriteParty") -> str:
+def _describe_holder_or_waiter(party: LockParty | SemaphoreParty | ReadWriteParty) -> str:
     owner = owner_in_sentence(party.owner, f"session {party.session}", f"token {party.token}")
     return f"{owner} since {_describe_since(party.since_ms)}"
 
 
-def _describe_closure(closed: "LockClosure") -> str:
+def _describe_closure(closed: LockClosure) -> str:
     left_s = max(0, closed.left_ms) / 1000
     holder = owner_in_sentence(closed.owner, f"token {closed.token}")
     until = f"closed until {_format_time_of_day(left_s)} (for another {show_duration(left_s)}): {holder}"
@@ -199,7 +199,7 @@ def _describe_closure(closed: "LockClosure") -> str:
     return f"{until} ended without releasing it, and had asked for this delay"
 
 
-def _describe_waiters(state: "AnyLockState") -> str:
+def _describe_waiters(state: AnyLockState) -> str:
     total, first, has_parked = state.waiters_total, state.waiters, getattr(state, "has_parked", False)
     if not total:
         return "parked work waits for it" if has_parked else "nobody waits"

@@ -504,7 +504,7 @@ class Upgrade:
     held_by_setting: Sequence[str]
 
     @classmethod
-    def of(cls, report: ClusterReport) -> "Upgrade":
+    def of(cls, report: ClusterReport) -> Upgrade:
         version = max((status.machine_version for status in report.answered), default=0)
         newest = max((status.known_version for status in report.answered), default=0)
         holding = [member.name for member in report.members if member.machine_version < newest] if newest > version > 0 else []

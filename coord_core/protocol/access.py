@@ -1,7 +1,5 @@
 """The access tokens that the cluster stores, and what a node reports about all that it accepts."""
 
-from typing import TypeAlias
-
 import msgspec
 
 from coord_core.protocol.base import CommandStruct, ResultStruct
@@ -61,7 +59,7 @@ class RevokeAccess(CommandStruct, frozen=True, tag=24):
     sender: Sender = Sender()
 
 
-AccessChange: TypeAlias = AddAccess | RevokeAccess
+AccessChange = AddAccess | RevokeAccess
 
 
 class AccessChanged(ResultStruct, frozen=True, tag=71):

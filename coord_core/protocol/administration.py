@@ -3,8 +3,6 @@
 Each request can be sent again.  A member is identified by its id, which is never used twice, so a finished request stays finished.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 from coord_core.types import NodeId
@@ -31,4 +29,4 @@ class TransferLeadership(_Request, frozen=True, tag=2):
     node_id: NodeId
 
 
-Administration: TypeAlias = RemoveMember | TransferLeadership
+Administration = RemoveMember | TransferLeadership

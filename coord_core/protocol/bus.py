@@ -7,8 +7,6 @@ The caller starts a connection with `BUS_MAGIC`.  Then both sides prove that the
 registry: `Greeting`, `Challenge`, `Proof`, `Admitted`.  After that come requests and their answers, in any order.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 BUS_MAGIC = b"coordbus"
@@ -50,7 +48,7 @@ def station_of(metadata: bytes) -> Station | None:
     """Return the station in a member's metadata.  None: the member is not part of a bus."""
     try:
         return _station_decoder.decode(metadata)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return None
 
 
@@ -132,5 +130,5 @@ class TurnedAway(_Message, frozen=True, tag=15):
     message: str
 
 
-FromCaller: TypeAlias = Greeting | Proof | Request | Withdraw
-FromStation: TypeAlias = Challenge | Admitted | Reply | Raised | Declined | TurnedAway
+FromCaller = Greeting | Proof | Request | Withdraw
+FromStation = Challenge | Admitted | Reply | Raised | Declined | TurnedAway

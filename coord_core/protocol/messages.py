@@ -7,8 +7,6 @@ A connection starts with `Hello` and `Welcome`, or with `Refused`, after which t
 with the role "peer", and then the messages of `coord_core.raft.messages`.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 from coord_core.protocol.access import AccessPage, ExpiringTokens
@@ -226,7 +224,7 @@ class Acknowledge(_Message, frozen=True, tag=16):
     revision: LogIndex
 
 
-ClientMessage: TypeAlias = Hello | Submit | KeepAlive | Ask | GetStatus | Administer | Follow | Acknowledge
+ClientMessage = Hello | Submit | KeepAlive | Ask | GetStatus | Administer | Follow | Acknowledge
 
 
 # --- server to client ------------------------------------------------------------------------------------------------------------
@@ -481,6 +479,6 @@ class StateHashes(_Message, frozen=True, tag=29):
     access_revision: int = 0
 
 
-ServerMessage: TypeAlias = (
+ServerMessage = (
     Welcome | Refused | Reply | KeptAlive | Told | Redirect | NodeStatus | Members | Records | Resync | NotSubscribed | StateHashes
 )

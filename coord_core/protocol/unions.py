@@ -7,7 +7,7 @@ An entry of the log is `time_ms` (8 bytes, big-endian: the leader's cluster-time
 machine applies it as `apply(index, time_ms, command)`.
 """
 
-from typing import Any, TypeAlias, get_args
+from typing import Any, get_args
 
 import msgspec
 
@@ -39,7 +39,7 @@ from coord_core.types import AttachmentId, LogIndex, RequestNumber, SessionId
 #: The operations of a session on a resource.  Each one names a path: 1 to 512 bytes of UTF-8 that begin with a slash.  The path
 #: belongs to one type of resource for as long as that resource has a holder, waiter or data.  Durations are milliseconds of cluster
 #: time.
-Operation: TypeAlias = (
+Operation = (
     locks.LockAcquire
     | locks.LockRelease
     | locks.LockBreak
@@ -95,7 +95,7 @@ Operation: TypeAlias = (
 )
 
 #: The answers to commands.
-Result: TypeAlias = (
+Result = (
     locks.Granted
     | locks.LockBroken
     | values.ValueWritten
@@ -139,7 +139,7 @@ Result: TypeAlias = (
 )
 
 #: Linearizable reads: the machine answers them after a quorum has confirmed the leader.
-Query: TypeAlias = (
+Query = (
     locks.LockInfo
     | locks.LockList
     | locks.SessionList
@@ -164,7 +164,7 @@ Query: TypeAlias = (
 )
 
 #: The answers to queries.
-Answer: TypeAlias = (
+Answer = (
     locks.LockState
     | locks.LockRows
     | locks.SessionRows
@@ -191,7 +191,7 @@ Answer: TypeAlias = (
 )
 
 #: Changes of a resource, as its subscribers get them.
-Change: TypeAlias = (
+Change = (
     locks.LockChanged
     | values.ValueChanged
     | counters.CounterChanged
@@ -251,17 +251,17 @@ FREEING: frozenset[type] = frozenset(
     }
 )
 #: Operations whose grant has a fencing token, and is held until it is released.
-Acquiring: TypeAlias = locks.LockAcquire | semaphores.SemaphoreAcquire | read_write.ReadWriteAcquire
-Releasing: TypeAlias = locks.LockRelease | semaphores.SemaphoreRelease | read_write.ReadWriteRelease | operations.ReleaseFor
+Acquiring = locks.LockAcquire | semaphores.SemaphoreAcquire | read_write.ReadWriteAcquire
+Releasing = locks.LockRelease | semaphores.SemaphoreRelease | read_write.ReadWriteRelease | operations.ReleaseFor
 #: Results that carry the fencing token of a grant.
-Holding: TypeAlias = locks.Granted | semaphores.PermitsGranted | read_write.ReadWriteGranted
+Holding = locks.Granted | semaphores.PermitsGranted | read_write.ReadWriteGranted
 #: Operations that wait in a queue, with a timeout in cluster time, and can be cancelled.
-Waiting: TypeAlias = Acquiring | operations.AcquireFor | limiters.RateAcquire | barriers.BarrierWait
+Waiting = Acquiring | operations.AcquireFor | limiters.RateAcquire | barriers.BarrierWait
 #: Operations without a timeout, because they wait for another process, or because the caller must learn their result.  The caller
 #: waits until the response arrives or the session ends.
-Patient: TypeAlias = remote_calls.WorkBegin | remote_calls.WorkAwait
+Patient = remote_calls.WorkBegin | remote_calls.WorkAwait
 #: Operations whose response can wait, up to `announce_ms`, until the subscribers have acknowledged the change.
-Announcing: TypeAlias = groups.GroupJoin | groups.GroupUpdate | topics.TopicPublish
+Announcing = groups.GroupJoin | groups.GroupUpdate | topics.TopicPublish
 
 
 # --- records that contain the above ----------------------------------------------------------------------------------------------
@@ -292,7 +292,7 @@ class Call(CommandStruct, frozen=True, tag=7):
 
 
 #: The entries of the log.
-Command: TypeAlias = (
+Command = (
     commands.OpenSession
     | commands.CloseSession
     | commands.ExpireSession

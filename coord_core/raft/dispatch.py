@@ -13,7 +13,7 @@ its sender could get stuck without an answer.  A pre-vote has a term that no nod
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from coord_core.raft import election, membership, replication, roles
 from coord_core.raft.constants import NO_NODE
@@ -32,11 +32,6 @@ from coord_core.raft.messages import (
 from coord_core.raft.progress import ReplicationProgress
 from coord_core.raft.state import RaftRole, State
 from coord_core.types import LogIndex, Term
-
-#: Messages from a leader, and the answers to them.
-M = TypeVar("M", Append, Heartbeat, InstallSnapshot)
-R = TypeVar("R", AppendReply, HeartbeatReply)
-
 
 #: Terms and indexes stay below this limit (types.py).  A higher term is refused, because there might be no term after it.
 _TERM_AND_INDEX_MAX = 2**53
@@ -81,7 +76,9 @@ def _handle_term(state: State, message: RaftMessage) -> bool:
 # -- handlers for messages of this node's term, and for pre-votes of a later one
 
 
-def _wrap_follower_handler(handle: Callable[[State, M], None]) -> Callable[[State, M], None]:
+def _wrap_follower_handler[M: (Append, Heartbeat, InstallSnapshot)](
+    handle: Callable[[State, M], None],
+) -> Callable[[State, M], None]:
     """Wrap a handler of messages from leaders: the sender is the leader, and a campaign of this node ends (Raft, 5.2)."""
 
     def follow(state: State, message: M) -> None:
@@ -95,7 +92,9 @@ def _wrap_follower_handler(handle: Callable[[State, M], None]) -> Callable[[Stat
     return follow
 
 
-def _wrap_leader_handler(handle: Callable[[State, R, ReplicationProgress], None]) -> Callable[[State, R], None]:
+def _wrap_leader_handler[R: (AppendReply, HeartbeatReply)](
+    handle: Callable[[State, R, ReplicationProgress], None],
+) -> Callable[[State, R], None]:
     """Wrap a handler of messages to leaders.  `step` has checked that the sender is known."""
 
     def lead(state: State, message: R) -> None:

@@ -69,7 +69,7 @@ class EtcdModes:
 MAX_UNDER_WAY = 4096
 
 
-def take_persist(state: "State") -> Persist | None:
+def take_persist(state: State) -> Persist | None:
     """Return the next transaction, or None if there is nothing new."""
     outbox, log = state.outbox, state.log
     if outbox.number - outbox.acknowledged >= MAX_UNDER_WAY:
@@ -94,7 +94,7 @@ def take_persist(state: "State") -> Persist | None:
     return persist
 
 
-def _build_ack(state: "State") -> PersistAck:
+def _build_ack(state: State) -> PersistAck:
     # The acknowledgement covers all entries that are not known to be durable, not only the entries of this write, because the
     # acknowledgement of an earlier write may have been ignored.
     outbox, log = state.outbox, state.log
@@ -103,7 +103,7 @@ def _build_ack(state: "State") -> PersistAck:
     return PersistAck(state.term, NO_INDEX, NO_TERM, outbox.number)
 
 
-def persisted(state: "State", ack: PersistAck) -> None:
+def persisted(state: State, ack: PersistAck) -> None:
     """The Persist of `ack`, and all before it, are durable.  One that was never given out is ignored."""
     outbox, log = state.outbox, state.log
     if not 0 < ack.number <= outbox.number:

@@ -35,7 +35,7 @@ class InvariantChecker:
     #: The applied index only rises (Raft, figure 2).
     applied: LogIndex = NO_INDEX
 
-    def check(self, state: "State") -> None:
+    def check(self, state: State) -> None:
         """Compare `state` with the past and with itself.  Raises `InvariantViolation`."""
         term, vote, log = state.term, state.voted_for, state.log
         commit, applied = log.commit, log.applied
@@ -56,7 +56,7 @@ class InvariantChecker:
             _check_leader(state)
 
 
-def _check_leader(state: "State") -> None:
+def _check_leader(state: State) -> None:
     last = state.log.last_index
     if state.leader_id != state.node_id:
         raise InvariantViolation(f"leader of term {state.term} follows {state.leader_id}")

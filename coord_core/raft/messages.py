@@ -7,7 +7,7 @@ The union `RaftMessage` is closed: a `match` over it ends in `assert_never`.
 """
 
 from enum import IntEnum
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -130,4 +130,4 @@ class TimeoutNow(_Message, frozen=True, tag=8):
     """The leader hands over: start an election at once (dissertation, 3.10)."""
 
 
-RaftMessage: TypeAlias = VoteRequest | VoteReply | Append | AppendReply | Heartbeat | HeartbeatReply | InstallSnapshot | TimeoutNow
+RaftMessage = VoteRequest | VoteReply | Append | AppendReply | Heartbeat | HeartbeatReply | InstallSnapshot | TimeoutNow

@@ -128,7 +128,7 @@ class RaftNode:
         if unstored and unstored + size > state.config.max_unstored_bytes:
             raise ProposalBusy(f"{unstored} bytes wait for this node's disk", unstored_bytes=unstored)
         first, term = LogIndex(log.last_index + 1), state.term
-        indexes = cast("Iterator[LogIndex]", count(first))
+        indexes = cast(Iterator[LogIndex], count(first))
         replication.append_own(state, list(map(Entry, indexes, repeat(term), repeat(COMMAND), commands)))
         return first, term
 

@@ -84,7 +84,7 @@ class Outbox:
     installing_number: int = 0
 
 
-def send(state: "State", message: RaftMessage) -> None:
+def send(state: State, message: RaftMessage) -> None:
     """Send a message that depends only on this node's term."""
     outbox = state.outbox
     if outbox.durable.term == state.term or state.config.etcd.async_storage_writes:
@@ -93,7 +93,7 @@ def send(state: "State", message: RaftMessage) -> None:
         send_after_persist(state, message)
 
 
-def send_after_persist(state: "State", message: RaftMessage) -> None:
+def send_after_persist(state: State, message: RaftMessage) -> None:
     """Send a message that depends on everything that this node has accepted so far."""
     outbox = state.outbox
     if is_dirty(state) or state.config.etcd.async_storage_writes:
@@ -110,14 +110,14 @@ def _enqueue_bounded(queue: list[RaftMessage], message: RaftMessage) -> None:
     queue.append(message)
 
 
-def acknowledge_own(state: "State") -> None:
+def acknowledge_own(state: State) -> None:
     """With `async_storage_writes`, a leader acknowledges its new entries to itself.  Otherwise `persisted` is enough."""
     if state.config.etcd.async_storage_writes:
         own = state.node_id
         send_after_persist(state, AppendReply(sender=own, to=own, term=state.term, index=state.log.last_index))
 
 
-def is_dirty(state: "State") -> bool:
+def is_dirty(state: State) -> bool:
     """Return whether something must be written that no Persist covers.
 
     A new commit index alone is not worth a write, unless the driver needs it to be durable.
@@ -133,7 +133,7 @@ def is_dirty(state: "State") -> bool:
     return outstanding is None or outstanding.snapshot is not log.installing
 
 
-def take_persist(state: "State") -> Persist | None:
+def take_persist(state: State) -> Persist | None:
     """Return the next transaction, or None while one is outstanding or nothing must be written.
 
     It is empty if only a round of reads needs it (`reads_rest_on_disk`).
@@ -162,7 +162,7 @@ def take_persist(state: "State") -> Persist | None:
     return persist
 
 
-def take_messages(state: "State") -> list[RaftMessage]:
+def take_messages(state: State) -> list[RaftMessage]:
     """Return the messages that may be sent."""
     outbox = state.outbox
     messages = outbox.now
@@ -173,7 +173,7 @@ def take_messages(state: "State") -> list[RaftMessage]:
     return messages
 
 
-def take_own(state: "State") -> list[VoteReply]:
+def take_own(state: State) -> list[VoteReply]:
     """Return this node's votes for itself that count from now on."""
     if not state.outbox.own:
         return []
@@ -181,7 +181,7 @@ def take_own(state: "State") -> list[VoteReply]:
     return own
 
 
-def _release_messages(state: "State", messages: list[RaftMessage]) -> None:
+def _release_messages(state: State, messages: list[RaftMessage]) -> None:
     outbox = state.outbox
     for message in messages:
         if message.to != state.node_id:
@@ -190,7 +190,7 @@ def _release_messages(state: "State", messages: list[RaftMessage]) -> None:
             outbox.own.append(message)
 
 
-def persisted(state: "State", ack: PersistAck) -> bool:
+def persisted(state: State, ack: PersistAck) -> bool:
     """The outstanding Persist is durable.  Return False if `ack` belongs to another one.
 
     If the end of the log was replaced during the write, only the part before counts as durable, even if the same index and term

@@ -108,7 +108,7 @@ class ReadRounds:
             self.confirmed.extend([ReadState(context, done.index) for context in done.contexts])
 
 
-def read_index(state: "State", context: int) -> None:
+def read_index(state: State, context: int) -> None:
     """Request a read.  The caller has checked that this node leads."""
     reads = state.reads
     waiting = len(reads.waiting) + reads.in_rounds
@@ -117,7 +117,7 @@ def read_index(state: "State", context: int) -> None:
     reads.waiting.append(context)
 
 
-def begin_round(state: "State") -> int:
+def begin_round(state: State) -> int:
     """Start a round with the waiting reads, if possible.  Return the number for the heartbeat; 0 if none is needed."""
     reads = state.reads
     if not reads.waiting or not state.own_term_committed:
@@ -129,7 +129,7 @@ def begin_round(state: "State") -> int:
     return reads.pending_number
 
 
-def own_disk_answered(state: "State") -> None:
+def own_disk_answered(state: State) -> None:
     """The last Persist is durable.  With `reads_rest_on_disk`, this is the leader's own answer to the rounds before it."""
     if state.config.reads_rest_on_disk:
         state.reads.answer(state.node_id, state.reads.covered, state.configuration)

@@ -46,7 +46,7 @@ class PeerProgress:
     inflight_is_full: bool
 
     @classmethod
-    def of(cls, node_id: NodeId, progress: ReplicationProgress) -> "PeerProgress":
+    def of(cls, node_id: NodeId, progress: ReplicationProgress) -> PeerProgress:
         return cls(
             node_id=node_id,
             match=progress.match,

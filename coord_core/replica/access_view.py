@@ -21,7 +21,7 @@ class AccessView(NamedTuple):
     freshness: Freshness
 
     @classmethod
-    def compared(cls, table: AccessTable, leaders_revision: int | None) -> "AccessView":
+    def compared(cls, table: AccessTable, leaders_revision: int | None) -> AccessView:
         """`leaders_revision`: None if the leader has not reported one."""
         is_current = leaders_revision is not None and table.revision >= leaders_revision
         return cls(table, Freshness.CURRENT if is_current else Freshness.BEHIND)

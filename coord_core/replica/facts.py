@@ -11,7 +11,6 @@ After a start, a node applies its stored log again, and must not report those en
 """
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from coord_core.protocol.locks import ExpiredSession, LockBroken
 from coord_core.protocol.members import Member
@@ -240,7 +239,7 @@ class PermissionUsed:
     role: str
 
 
-Fact: TypeAlias = (
+Fact = (
     RoleChanged
     | LeaderMissing
     | LeaderReady

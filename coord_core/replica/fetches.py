@@ -11,7 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from typing import TypeAlias
 
 import msgspec
 
@@ -31,8 +30,8 @@ from coord_core.types import TopicNumber
 
 FETCHES_MAX = 1_024
 
-RecordsCallback: TypeAlias = Callable[[list[TopicRecord]], None]
-_ParkingAnswer: TypeAlias = ParkingFetched | ParkedPage
+type RecordsCallback = Callable[[list[TopicRecord]], None]
+type _ParkingAnswer = ParkingFetched | ParkedPage
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,6 @@ address again.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import TypeAlias
 
 from coord_core.errors import Busy, WrongCluster
 from coord_core.protocol.members import Member
@@ -47,7 +46,7 @@ STOP_THE_COPY = (
 )
 
 #: The peer address and the client address.
-Addresses: TypeAlias = tuple[str, str]
+type Addresses = tuple[str, str]
 
 
 class PeerStatus(Enum):

@@ -10,9 +10,6 @@ the time when a majority had confirmed it.
 """
 
 from heapq import heapify, heappop, heappush
-from typing import Generic, TypeVar
-
-Key = TypeVar("Key")
 
 #: A longer gap between two loop iterations is a stall.  There is a tick every 50 ms, so a healthy loop never has one.
 STALL_MS = 100
@@ -40,7 +37,7 @@ class LeaseClock:
         return now_ms - self._stalled_ms
 
 
-class Leases(Generic[Key]):
+class Leases[Key]:
     """The deadlines of sessions, or of other things that end with a lease."""
 
     __slots__ = ("_deadline", "_heap", "_ttl")

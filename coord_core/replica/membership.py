@@ -59,7 +59,7 @@ JOIN_TICKS_MAX = 200
 PROMOTION_LAG_MAX = 1_000
 
 _context_encoder = msgspec.msgpack.Encoder()
-_context_decoder: "msgspec.msgpack.Decoder[tuple[Member, ...]]" = msgspec.msgpack.Decoder(tuple[Member, ...])
+_context_decoder: msgspec.msgpack.Decoder[tuple[Member, ...]] = msgspec.msgpack.Decoder(tuple[Member, ...])
 
 
 @dataclass(frozen=True, slots=True)

@@ -221,7 +221,7 @@ class Proposals:
             effects.facts.append(LogFills(self._log_target, missing))
         try:
             self._raft.propose([b""] * min(missing, FILLERS_PER_TURN))
-        except (ProposalBusy, Transferring):
+        except ProposalBusy, Transferring:
             return False
         return missing <= FILLERS_PER_TURN
 
@@ -262,7 +262,7 @@ class Proposals:
             entries[0] = nonce_prefix(self._rng.getrandbits(64)) + entries[0]
         try:
             index, term = self._raft.propose(entries)
-        except (ProposalBusy, Transferring):
+        except ProposalBusy, Transferring:
             return False
         if has_nonce:
             self._nonce_term = term

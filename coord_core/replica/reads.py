@@ -17,7 +17,6 @@ keep-alives nor the next round.  A turn answers them up to QUERY_COST_PER_TURN, 
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from coord_core.access import FULL_RIGHTS, Rights
 from coord_core.protocol.counters import CounterGet
@@ -95,7 +94,7 @@ class ExpiryCheck:
     deadline_ms: int
 
 
-WaitingRead: TypeAlias = Renewal | QueryRead | ExpiryCheck
+type WaitingRead = Renewal | QueryRead | ExpiryCheck
 
 
 class ConfirmedQueries:

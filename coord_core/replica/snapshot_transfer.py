@@ -17,8 +17,6 @@ Every message may be lost or repeated.  A follower accepts chunks only in order,
 no progress for too long, the leader offers the snapshot again, and the follower reports where to resume.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 from coord_core.protocol.topics import TopicRecord
@@ -75,7 +73,7 @@ class RecordsPart(_Transfer, frozen=True, tag=24):
     next: int
 
 
-TransferMessage: TypeAlias = SnapshotOffer | SnapshotChunk | SnapshotAck | RecordsAsk | RecordsPart
+TransferMessage = SnapshotOffer | SnapshotChunk | SnapshotAck | RecordsAsk | RecordsPart
 
 #: All messages between nodes.
-PeerMessage: TypeAlias = RaftMessage | TransferMessage | Vitals
+PeerMessage = RaftMessage | TransferMessage | Vitals

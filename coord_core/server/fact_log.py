@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 from coord_core.protocol.locks import LockBroken
 from coord_core.replica import (
@@ -47,10 +47,10 @@ FIRST_ENTRIES = 100
 _DISK_SPACE_TEXTS = {"ample": "has enough disk space again", "low": "is low on disk space", "full": "has a full disk"}
 
 #: The level and the text of a log line.
-_LogLine: TypeAlias = tuple[int, str]
-_SnapshotEvent: TypeAlias = SnapshotTaken | SnapshotAbandoned | SnapshotSent | SnapshotInstalled | StateReplaced | MachineLoaded
-_DiskEvent: TypeAlias = DiskSpaceChanged | DiskSpeedChanged | DiskHangs | DiskAnswers | CommandsRefused | CommandsAccepted
-_ClusterEvent: TypeAlias = (
+type _LogLine = tuple[int, str]
+_SnapshotEvent = SnapshotTaken | SnapshotAbandoned | SnapshotSent | SnapshotInstalled | StateReplaced | MachineLoaded
+_DiskEvent = DiskSpaceChanged | DiskSpeedChanged | DiskHangs | DiskAnswers | CommandsRefused | CommandsAccepted
+type _ClusterEvent = (
     RoleChanged
     | LeaderMissing
     | LeaderReady

@@ -44,7 +44,7 @@ class NodeParts:
     #: The clock of an embedded node; None for other nodes.
     timekeeper: Timekeeper | None = None
 
-    def stop_if_failed(self, task: "asyncio.Task[None]") -> None:
+    def stop_if_failed(self, task: asyncio.Task[None]) -> None:
         """Stop the node if a task of it has ended with an error."""
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)

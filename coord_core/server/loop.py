@@ -23,7 +23,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Protocol, TypeVarTuple
+from typing import Protocol
 
 from coord_core.access import Rights
 from coord_core.errors import CoordError
@@ -56,7 +56,6 @@ from coord_core.types import LogIndex, NodeId
 
 logger = logging.getLogger("coord.server")
 
-Ts = TypeVarTuple("Ts")
 
 #: Maximum time for background work (such as snapshots) between two loop iterations, and the number of items in one slice of that
 #: work.
@@ -418,7 +417,7 @@ class NodeLoop:
         else:
             self._dispatch_event(self._replica.tick)
 
-    def _dispatch_event(self, function: Callable[[*Ts], object], *arguments: *Ts) -> None:
+    def _dispatch_event[*Ts](self, function: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Pass an event to the replica.  A turn follows, unless the function returns False.
 
         Errors stop the node; the event loop would only log them and continue.

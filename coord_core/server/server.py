@@ -110,7 +110,7 @@ class Server:
 
     # --- start and stop ---------------------------------------------------------------------------------------------------------
 
-    async def start(self) -> "Server":
+    async def start(self) -> Server:
         """Open the storage, listen, and start to run, to join or to form a cluster.  Returns when others can connect.
 
         Raises `InvalidConfig`; `NodeError` if the disk or an address cannot be used; `WrongCluster` if this node would form a
@@ -227,7 +227,7 @@ class Server:
         if self._credential_reloader is not None:
             self._credential_reloader.read_now()
 
-    def own_secret(self) -> "Derived | None":
+    def own_secret(self) -> Derived | None:
         """Return the authority and tokens derived from the node's current first secret; None if it has none."""
         return next((each.derived for each in self._credentials.secrets), None)
 

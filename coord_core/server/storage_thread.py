@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Protocol, TypeAlias, TypeVar, TypeVarTuple, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from coord_core.protocol.topics import TopicRecord
 from coord_core.server.loop_stats import Histogram
@@ -20,12 +20,9 @@ from coord_core.storage.disk_space import UNMEASURED, DiskSpace
 from coord_core.storage.snapshots import Chunk, Staging
 from coord_core.types import TopicNumber
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
-Job: TypeAlias = Callable[[], None]
+type Job = Callable[[], None]
 #: Callback that gets the error of a job.
-OnError: TypeAlias = Callable[[BaseException], object]
+type OnError = Callable[[BaseException], object]
 
 #: After this time without a write, the storage may do its housekeeping.
 IDLE_AFTER_S = 0.02
@@ -117,7 +114,7 @@ class StorageThread:
         since = self._busy_since
         return 0.0 if since is None else time.monotonic() - since
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the thread after all earlier work.  Returns its result or raises its error."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._submit_job(self._queue, work, partial(_resolve_future, future), partial(_fail_future, future))
@@ -158,8 +155,8 @@ class StorageThread:
             self._reader.start()
         self._submit_job(self._reads, partial(self.storage.read_records, topic, offset, records_max, bytes_max), done, failed)
 
-    def _submit_job(
-        self, queue: "SimpleQueue[Job | None]", work: Callable[[], T], done: Callable[[T], object], failed: OnError
+    def _submit_job[T](
+        self, queue: SimpleQueue[Job | None], work: Callable[[], T], done: Callable[[T], object], failed: OnError
     ) -> None:
         """Do `work` on the thread of `queue`.  Then `done` gets the result on the loop, or `failed` the error."""
 
@@ -247,7 +244,7 @@ class StorageThread:
         except Exception:  # noqa: BLE001 - the next look or write raises the error, too
             return None
 
-    def _call_on_loop(self, function: Callable[[*Ts], object], *arguments: *Ts) -> None:
+    def _call_on_loop[*Ts](self, function: Callable[[*Ts], object], *arguments: *Ts) -> None:
         try:
             self._loop.call_soon_threadsafe(function, *arguments)
         except RuntimeError:
@@ -271,11 +268,11 @@ def _housekeeping_of(storage: object) -> Housekeeping | None:
     return storage if isinstance(storage, Housekeeping) else None
 
 
-def _resolve_future(future: "asyncio.Future[T]", result: T) -> None:
+def _resolve_future[T](future: asyncio.Future[T], result: T) -> None:
     if not future.done():
         future.set_result(result)
 
 
-def _fail_future(future: "asyncio.Future[T]", error: BaseException) -> None:
+def _fail_future[T](future: asyncio.Future[T], error: BaseException) -> None:
     if not future.done():
         future.set_exception(error)

@@ -45,7 +45,7 @@ def notify_systemd(*lines: str) -> bool:
 class Reporter:
     """Within this context, reports to systemd from the node's event loop.  If the loop hangs, the reports stop."""
 
-    def __init__(self, get_progress: "Callable[[], Progress]") -> None:
+    def __init__(self, get_progress: Callable[[], Progress]) -> None:
         self._get_progress = get_progress
         self._reported_line = ""
         self._is_ready = False
@@ -71,7 +71,7 @@ class Reporter:
             pause_s = BEAT_S if self._is_ready else STARTING_BEAT_S
             await asyncio.sleep(min(pause_s, self._watchdog_s / 2) if self._watchdog_s else pause_s)
 
-    def _send_report(self, progress: "Progress") -> None:
+    def _send_report(self, progress: Progress) -> None:
         """Send changes.  If systemd did not get them, they are sent again next time."""
         lines = ["WATCHDOG=1"] if self._watchdog_s else []
         is_ready = self._is_ready or self._has_become_ready(progress)
@@ -84,7 +84,7 @@ class Reporter:
         if not lines or notify_systemd(*lines):
             self._is_ready, self._reported_line = is_ready, progress.line
 
-    def _has_become_ready(self, progress: "Progress") -> bool:
+    def _has_become_ready(self, progress: Progress) -> bool:
         goal, self._goal = self._goal, progress.committed_index
         return progress.awaits_nodes or progress.leads or progress.stands_by or 0 < goal <= progress.applied_index
 

@@ -122,7 +122,7 @@ def is_same_file(fd: int, path: Path) -> bool:
     """Return whether `path` leads to this open file.  Raises `OSError`."""
     try:
         return os.path.samestat(os.fstat(fd), path.stat())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 

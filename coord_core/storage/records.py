@@ -5,15 +5,15 @@ applied or when it arrives with a snapshot.  A record that arrives again is igno
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from coord_core.protocol.topics import TopicRecord
 from coord_core.types import TopicNumber
 
 #: A topic's number and one record of that topic.
-Stored: TypeAlias = tuple[TopicNumber, TopicRecord]
+Stored = tuple[TopicNumber, TopicRecord]
 #: Deletes the records of a topic below an offset; None: all.
-Trim: TypeAlias = tuple[TopicNumber, int | None]
+Trim = tuple[TopicNumber, int | None]
 
 #: The approximate msgpack overhead of a record.
 _OVERHEAD_BYTES = 32

@@ -6,7 +6,6 @@ of it may be there, or none.  A missing or damaged file only means that the node
 
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 
@@ -18,7 +17,7 @@ REMEMBERED = "remembered"
 
 #: The start of a term: the index of its first entry, the term, and a fingerprint.  The fingerprint's low half is the CRC-32 of the
 #: term's first non-empty data, and its high half is the CRC-32 of the term's nonce entry.  A half is 0 until it is known.
-TermStart: TypeAlias = tuple[LogIndex, Term, int]
+TermStart = tuple[LogIndex, Term, int]
 
 
 class Remembered(msgspec.Struct, frozen=True):
@@ -37,7 +36,7 @@ def read_remembered(data_dir: Path) -> Remembered:
     """Return the content of the file; an empty one if it is missing or damaged."""
     try:
         return msgspec.json.decode((data_dir / REMEMBERED).read_bytes(), type=Remembered)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return NOTHING_REMEMBERED
 
 

@@ -64,7 +64,7 @@ class Ownership:
     #: The id of the cluster in the storage; empty if there is none yet.
     cluster_id: str = ""
 
-    def is_same_owner(self, other: "Ownership") -> bool:
+    def is_same_owner(self, other: Ownership) -> bool:
         """Whether both are of the same takeover.  The epoch alone does not show that after a restore."""
         return (self.epoch, self.name, self.address) == (other.epoch, other.name, other.address)
 

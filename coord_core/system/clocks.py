@@ -19,11 +19,10 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 #: A function that reads a clock, in nanoseconds.
-Source: TypeAlias = Callable[[], int]
-T = TypeVar("T")
+type Source = Callable[[], int]
 
 #: If another clock runs ahead of the primary clock by less than this, the difference counts as an NTP correction or drift, not as a
 #: pause.
@@ -126,7 +125,7 @@ def clock() -> float:
 # --- deadlines in shared memory --------------------------------------------------------------------------------------------------
 
 
-def read_together(read: Callable[[], T]) -> T:
+def read_together[T](read: Callable[[], T]) -> T:
     """Call `read` until it returns the same twice in a row.  For fields of shared memory that another process may be writing.
 
     Processors such as ARM may show its writes in another order than it made them, but only for nanoseconds.

@@ -27,7 +27,7 @@ def _create_fork_marker() -> mmap.mmap | bytearray:
     try:
         mark = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         mark.madvise(_MADV_WIPEONFORK)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return bytearray(b"\1")
     mark[0] = 1
     return mark

@@ -92,7 +92,7 @@ def start_thread(run: Job, name: str) -> Thread:
     return thread
 
 
-def current_hub() -> "Hub | None":
+def current_hub() -> Hub | None:
     """Return the hub of the current thread; None in a process that is not patched."""
     library = patched_by()
     return None if library is None else _hub_of(library)
@@ -103,7 +103,7 @@ def current_greenlet() -> Any:
     return import_module("greenlet").getcurrent()
 
 
-def patched_by() -> "type[_GeventHub | _EventletHub] | None":
+def patched_by() -> type[_GeventHub | _EventletHub] | None:
     """Return the hub class of the library that has monkey-patched this process; None if none has."""
     modules = sys.modules
     if "gevent.monkey" not in modules and "eventlet.patcher" not in modules:
@@ -111,7 +111,7 @@ def patched_by() -> "type[_GeventHub | _EventletHub] | None":
     return next((library for library in (_GeventHub, _EventletHub) if library.has_patched()), None)
 
 
-def _hub_of(library: "type[_GeventHub | _EventletHub]") -> "Hub":
+def _hub_of(library: type[_GeventHub | _EventletHub]) -> Hub:
     """Return the `Hub` that wraps the library's own hub of this thread. A forked child makes another."""
     native = library.native()
     hub, born = getattr(native, "coord_hub", (None, None))

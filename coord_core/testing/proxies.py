@@ -152,7 +152,7 @@ class _Network:
             finally:
                 for way in ways:
                     way.cancel()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass
         finally:
             for end in (writer, onward):

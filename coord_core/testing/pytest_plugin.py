@@ -13,6 +13,8 @@ Each test has an empty node or cluster of its own. `session_coord` is one node f
 a test uses a fixture.
 """
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
@@ -44,7 +46,7 @@ class CoordNode:
         self._clients: list[Client] = []
         self.client = self.connect()
 
-    def connect(self, *, label: str = "") -> "Client":
+    def connect(self, *, label: str = "") -> Client:
         """Return another client, with a session of its own.
 
         It is closed at the end of the test.
@@ -92,7 +94,7 @@ def session_coord() -> Iterator[CoordNode]:
 
 
 @pytest.fixture
-def coord_cluster() -> "Iterator[Callable[..., RealCluster]]":
+def coord_cluster() -> Iterator[Callable[..., RealCluster]]:
     """Start a cluster of real processes: `cluster = coord_cluster(3)`.
 
         def test_survives_the_loss_of_a_node(coord_cluster):
@@ -106,7 +108,7 @@ def coord_cluster() -> "Iterator[Callable[..., RealCluster]]":
     """
     with ExitStack() as ending:
 
-        def start(nodes: int = 3, *, options: str = f"ttl={TTL}") -> "RealCluster":
+        def start(nodes: int = 3, *, options: str = f"ttl={TTL}") -> RealCluster:
             from coord_core.testing.real_cluster import RealCluster
 
             return ending.enter_context(RealCluster(nodes, options=options))

@@ -6,6 +6,8 @@ started them ends.  So a thread of the cluster starts them, and a test can resta
 To test faults in thousands of different orders, use the simulator.
 """
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import contextlib
 import json
 import os
@@ -41,7 +43,7 @@ class _Node:
     name: str
     pid: int
     #: Set only for a restarted node, which is a child of this process.
-    process: "subprocess.Popen[Any] | None" = None
+    process: subprocess.Popen[Any] | None = None
 
 
 class RealCluster:
@@ -171,13 +173,13 @@ class RealCluster:
         self._proxies.close()
         shutil.rmtree(self._directory, ignore_errors=True)
 
-    def __enter__(self) -> "RealCluster":
+    def __enter__(self) -> RealCluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    def _start_process(self, words: list[str], signum: int, **options: Any) -> "subprocess.Popen[Any]":
+    def _start_process(self, words: list[str], signum: int, **options: Any) -> subprocess.Popen[Any]:
         """Start `coord` with these arguments, as a process that gets `signum` when this one ends."""
         command = module_command("coord_core.cli.main", words)
         ends = partial(die_with_parent, os.getpid(), signum)
@@ -224,6 +226,6 @@ def _is_stopped(pid: int) -> bool:
     """
     try:
         states = {stat.read_text().rpartition(")")[2].split()[0] for stat in Path(f"/proc/{pid}/task").glob("*/stat")}
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False  # A thread has just ended, so the caller must check again.
     return states <= {"T", "t", "Z", "X"}

@@ -10,7 +10,7 @@ nodes is in `server.net.peers`, because this package does not import `raft`.
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
@@ -20,15 +20,15 @@ from coord_core.protocol.messages import Administer, Ask, ClientMessage, GetStat
 from coord_core.protocol.unions import Command, Record
 from coord_core.wire.frames import encode_frames
 
-T = TypeVar("T")
-
 _encoder = msgspec.msgpack.Encoder()
 
 #: What msgspec raises for invalid bytes.  `RecursionError`: deeply nested arrays.  `ValueError`: text that is not UTF-8.
 UNDECODABLE = (msgspec.MsgspecError, ValueError, RecursionError)
 
 
-def decoder_of(decoder: "msgspec.msgpack.Decoder[T]", expected: str, newer: str | None = None) -> Callable[[bytes | memoryview], T]:
+def decoder_of[T](
+    decoder: msgspec.msgpack.Decoder[T], expected: str, newer: str | None = None
+) -> Callable[[bytes | memoryview], T]:
     """Return a function that decodes a payload.  For any invalid bytes, it raises a `ProtocolError` that names what was expected.
 
     `newer`: if set, the function raises `UnsupportedVersion` with this text for a tag or field of a newer release.
@@ -49,9 +49,9 @@ def _decode_error(expected: str, payload: bytes | memoryview, error: Exception) 
     return ProtocolError(f"expected {expected}, but {len(payload)} bytes cannot be decoded as one: {error}")
 
 
-_client_decoder: "msgspec.msgpack.Decoder[ClientMessage]" = msgspec.msgpack.Decoder(ClientMessage)
+_client_decoder: msgspec.msgpack.Decoder[ClientMessage] = msgspec.msgpack.Decoder(ClientMessage)
 #: For commands that `decode_command` has accepted before, on this node or another one.  Raises `UNDECODABLE`.
-command_decoder: "msgspec.msgpack.Decoder[Command]" = msgspec.msgpack.Decoder(Command)
+command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
 #: Returns the message of a server.  Raises `ProtocolError`.
 decode_server: Callable[[bytes], ServerMessage] = decoder_of(msgspec.msgpack.Decoder(ServerMessage), "a server's message")
 #: Returns the command of a client.  Raises `ProtocolError`, and `UnsupportedVersion` for a command of a newer client.

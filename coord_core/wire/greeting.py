@@ -11,7 +11,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable
-from typing import TypeAlias, cast
+from typing import cast
 
 from coord_core.access.identity import CertificateNames, named_in
 from coord_core.errors import CoordError, ProtocolError, Unavailable, error_from_wire
@@ -19,7 +19,7 @@ from coord_core.protocol.messages import MAGIC, Hello, Refused, Welcome
 from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser
 
-CertificateNameCheck: TypeAlias = Callable[[CertificateNames], str]
+type CertificateNameCheck = Callable[[CertificateNames], str]
 
 
 class NoWelcome(ConnectionError):

@@ -92,7 +92,7 @@ class TlsHandshake(asyncio.Protocol):
 
     def __init__(
         self,
-        make: Callable[["TlsHandshake"], asyncio.BaseProtocol],
+        make: Callable[[TlsHandshake], asyncio.BaseProtocol],
         context: ssl.SSLContext,
         timeout_s: float,
         limiter: ConnectionLimiter,
@@ -153,7 +153,7 @@ class TlsHandshake(asyncio.Protocol):
                 lambda: self._make(self), self._copy, ssl=self._context, ssl_handshake_timeout=self._timeout_s
             )
 
-    def _on_handshake_done(self, handshake: "asyncio.Task[None]") -> None:
+    def _on_handshake_done(self, handshake: asyncio.Task[None]) -> None:
         self._limiter.discard(self)
         # Break the reference cycle: the traceback of a failed task refers to this object.
         self._handshake = None

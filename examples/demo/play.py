@@ -4,15 +4,12 @@ import logging
 import signal
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from examples.demo.show import Show
 from examples.demo.stage import Stage
 
-S = TypeVar("S", bound=Stage)
 
-
-def play(opening: str, make_stage: Callable[[], S], tell: Callable[[S, Show], None]) -> int:
+def play[S: Stage](opening: str, make_stage: Callable[[], S], tell: Callable[[S, Show], None]) -> int:
     """Return the exit code."""
     logging.getLogger("coord").addHandler(logging.NullHandler())  # don't log connections lost to killed nodes
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C: clean up, then exit

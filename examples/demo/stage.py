@@ -12,14 +12,13 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Self, TypeAlias, TypeVar
+from typing import Any, Self
 
 from coord_core.system.parent_death import die_with_parent
 
 ROOT = Path(__file__).resolve().parents[2]
 
-T = TypeVar("T")
-Process: TypeAlias = "subprocess.Popen[str]"
+type Process = subprocess.Popen[str]
 
 
 class Stage:
@@ -82,7 +81,7 @@ class Stage:
 
     # --- watching -----------------------------------------------------------------------------------------------------------------
 
-    def until(self, condition: Callable[[], T], what: str, timeout: float = 30.0) -> T:
+    def until[T](self, condition: Callable[[], T], what: str, timeout: float = 30.0) -> T:
         """Wait until `condition` returns a true value, and return it.  Raises `TimeoutError` after `timeout` seconds."""
         deadline = time.monotonic() + timeout
         while not (value := condition()):

@@ -27,7 +27,7 @@ class Client:
         self.log = log
         self.namespace = namespace
 
-    async def __aenter__(self) -> "Client":
+    async def __aenter__(self) -> Client:
         return self
 
     async def __aexit__(self, *_: object) -> None: ...

@@ -54,7 +54,7 @@ def _read_all(descriptor: int) -> bytes:
         return pipe.read()
 
 
-def run_main(script: str, fake: FakeCluster) -> "subprocess.Popen[str]":
+def run_main(script: str, fake: FakeCluster) -> subprocess.Popen[str]:
     """Run a script in a process of its own, because signals go to main threads.  The script can use the variable `url`."""
     url = f"coord://{','.join(fake.addresses)}?ttl=1h&timeout=1h"
     begin = f"import coord_core, os, signal, sys, threading, time\nurl = {url!r}\n"
@@ -62,7 +62,7 @@ def run_main(script: str, fake: FakeCluster) -> "subprocess.Popen[str]":
     return subprocess.Popen([sys.executable, "-c", begin + script], cwd=ROOT, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
 
 
-async def finish(process: "subprocess.Popen[str]", stdin_text: str = "") -> str:
+async def finish(process: subprocess.Popen[str], stdin_text: str = "") -> str:
     out, err = await asyncio.to_thread(process.communicate, stdin_text, timeout=60)
     assert process.returncode == 0, err
     assert err == ""

@@ -10,14 +10,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
 import coord_core
 from tests.support.fake_cluster import TIMEOUT_S
-
-E = TypeVar("E", bound=Exception)
 
 
 class Shell(ABC):
@@ -34,7 +32,7 @@ class Shell(ABC):
         """Return a new client."""
 
     @abstractmethod
-    def start(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> "asyncio.Future[Any]":
+    def start(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
         """Start a call."""
 
     @abstractmethod
@@ -49,7 +47,7 @@ class Shell(ABC):
         """Call and wait for the result."""
         return await self.start(method, *args, **kwargs)
 
-    async def error_of(self, kind: type[E], text: str, method: Callable[..., Any], *args: Any) -> E:
+    async def error_of[E: Exception](self, kind: type[E], text: str, method: Callable[..., Any], *args: Any) -> E:
         """Call until the error has this text (a pattern), and return it.
 
         If the call has a short timeout, a busy machine may not have tried to connect before its end.
@@ -78,7 +76,7 @@ class AsyncShell(Shell):
     def make(self, url: str, **options: Any) -> Any:
         return coord_core.AsyncClient(url, **options)
 
-    def start(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> "asyncio.Future[Any]":
+    def start(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
         future: asyncio.Future[Any] = asyncio.ensure_future(method(*args, **kwargs))
         return future
 
@@ -99,7 +97,7 @@ class SyncShell(Shell):
     def make(self, url: str, **options: Any) -> Any:
         return coord_core.Client(url, **options)
 
-    def start(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> "asyncio.Future[Any]":
+    def start(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
         # A pool thread keeps a reference to its function for a moment after the result is delivered. The function must not keep the
         # method's object alive, because a test may expect the object to be freed at once.
         call = [partial(method, *args, **kwargs)]

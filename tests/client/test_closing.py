@@ -21,7 +21,7 @@ def inner(client: Any) -> Any:
     return getattr(client, "_inner", client)
 
 
-async def start_closing(shell: Shell, client: Any, timeout: float | None) -> "asyncio.Future[None]":
+async def start_closing(shell: Shell, client: Any, timeout: float | None) -> asyncio.Future[None]:
     """Return when the client takes no more calls."""
     closing = shell.start(client.close, timeout)
     await until_async(lambda: inner(client).is_over())

@@ -109,7 +109,7 @@ class HttpHolder:
             connection.request(method, f"/api/v1/{self._kind}{self._path}?{urlencode(options)}")
             response = connection.getresponse()
             status, body = response.status, response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0, None
         finally:
             connection.close()

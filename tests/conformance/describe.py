@@ -137,7 +137,7 @@ class ShownMessage:
     entries: tuple[str, ...] = ()
     snapshot: SnapshotMetadata | None = None
     #: The responses that a storage thread sends when it has processed this message.
-    responses: tuple["ShownMessage", ...] = ()
+    responses: tuple[ShownMessage, ...] = ()
 
     @property
     def is_local(self) -> bool:

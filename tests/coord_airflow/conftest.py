@@ -80,10 +80,10 @@ def unused_address() -> Iterator[str]:
 
 
 @pytest.fixture
-def run() -> "Callable[[DAG], Run]":
+def run() -> Callable[[DAG], Run]:
     """Run a DAG once, from its first task to its last."""
 
-    def run(dag: "DAG") -> Run:
+    def run(dag: DAG) -> Run:
         serialize(dag)
         return Run(dag.test())
 
@@ -93,7 +93,7 @@ def run() -> "Callable[[DAG], Run]":
 class Run:
     """The states and results of a DAG run."""
 
-    def __init__(self, run: "DagRun") -> None:
+    def __init__(self, run: DagRun) -> None:
         self.state = str(run.state)
         self.all_instances = run.get_task_instances()
         self.instances = {instance.task_id: instance for instance in self.all_instances}
@@ -106,7 +106,7 @@ class Run:
         return self.instances[task_id].xcom_pull(task_ids=task_id)
 
 
-def serialize(dag: "DAG") -> None:
+def serialize(dag: DAG) -> None:
     """Store a DAG that is in no file, because `dag.test()` reads it from the database."""
     from tests.coord_airflow.releases import DagBag, sync_bag_to_db
 

@@ -18,7 +18,7 @@ def poll_slowly(condition: Callable[[], bool], what: str) -> None:
 
 
 class Run:
-    def __init__(self, api: "Api", dag_id: str, run_id: str) -> None:
+    def __init__(self, api: Api, dag_id: str, run_id: str) -> None:
         self._api = api
         self._dag = f"/api/v2/dags/{dag_id}"
         self.dag_id, self.run_id = dag_id, run_id

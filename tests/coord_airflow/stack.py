@@ -74,7 +74,7 @@ class Stack:
             servers.create_database("stack")
             self.environment |= servers.environment("stack", parallelism)
 
-    def __enter__(self) -> "Stack":
+    def __enter__(self) -> Stack:
         with contextlib.ExitStack() as cleanup:
             cleanup.enter_context(self._port)
             if self._servers is None:
@@ -220,7 +220,7 @@ class Stack:
     def _is_healthy(self) -> bool:
         try:
             health = self._fetch_health()
-        except (URLError, OSError, ValueError):
+        except URLError, OSError, ValueError:
             return False
         return all(health[part]["status"] == "healthy" for part in ("metadatabase", "scheduler", "dag_processor", "triggerer"))
 
@@ -229,6 +229,6 @@ class Stack:
             return json.load(answer)
 
 
-def _terminate_process(process: "subprocess.Popen[bytes]") -> None:
+def _terminate_process(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
     process.wait(_STARTUP_TIMEOUT_S)

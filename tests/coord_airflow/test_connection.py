@@ -16,7 +16,7 @@ try:
     from airflow.sdk import Connection
 
     from_uri = Connection.from_uri
-except (ModuleNotFoundError, AttributeError):  # Airflow 3.0 and older
+except ModuleNotFoundError, AttributeError:  # Airflow 3.0 and older
     from airflow.models import Connection
 
     def from_uri(uri: str, conn_id: str) -> Connection:

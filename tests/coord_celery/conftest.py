@@ -229,7 +229,7 @@ class Shop:
     environment: dict[str, str]
     app: Celery
     client: coord_core.Client
-    workers: list["Worker"] = field(default_factory=list)
+    workers: list[Worker] = field(default_factory=list)
     #: The runs by task id and fencing token, from the first `_bytes_read` bytes of the log.
     _runs: dict[tuple[str, int], Run] = field(default_factory=dict)
     _bytes_read: int = 0

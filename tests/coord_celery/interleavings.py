@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import Celery
 from coord_celery.cleanup import CleanupThread
@@ -32,8 +32,6 @@ REQUESTS = (
 STEPS_MAX = 200
 
 _thread_state = threading.local()
-
-P = TypeVar("P", bound="Process")
 
 
 class Killed(BaseException):
@@ -154,7 +152,7 @@ class Play:
     def __str__(self) -> str:
         return "\n".join(self._log)
 
-    def add(self, process: P) -> P:
+    def add[P: Process](self, process: P) -> P:
         self.processes.append(process)
         return process
 

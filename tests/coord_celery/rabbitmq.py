@@ -177,7 +177,7 @@ class RabbitMQ:
         try:
             with amqp.Connection(self.address):
                 return True
-        except (OSError, amqp.AMQPError):
+        except OSError, amqp.AMQPError:
             return False
 
 

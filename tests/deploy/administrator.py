@@ -76,7 +76,7 @@ class Administrator:
         self.nodes = {name: ADDRESSES[name] for name in ("n1", "n2", "n3")}
         self._settings: dict[str, dict[str, str]] = {name: {} for name in ADDRESSES}
 
-    def __enter__(self) -> "Administrator":
+    def __enter__(self) -> Administrator:
         try:
             self.set_up()
         except BaseException:

@@ -56,7 +56,7 @@ def init(*hosts: str) -> dict[str, str]:
     return dict(line.split("=", 1) for line in printed.getvalue().splitlines())
 
 
-def tool(name: str, *arguments: object, text: str = "") -> "subprocess.CompletedProcess[str]":
+def tool(name: str, *arguments: object, text: str = "") -> subprocess.CompletedProcess[str]:
     """Run a program that only the tests of this folder need."""
     program = TOOLS / name
     if not program.exists():
@@ -64,13 +64,13 @@ def tool(name: str, *arguments: object, text: str = "") -> "subprocess.Completed
     return subprocess.run([program, *map(str, arguments)], input=text, capture_output=True, text=True, check=False)
 
 
-def template(release: str = RELEASE, /, **values: Any) -> "subprocess.CompletedProcess[str]":
+def template(release: str = RELEASE, /, **values: Any) -> subprocess.CompletedProcess[str]:
     """Run `helm template`, which needs no Kubernetes cluster."""
     return _cached_template(release, yaml.safe_dump(values))
 
 
 @functools.cache
-def _cached_template(release: str, values: str) -> "subprocess.CompletedProcess[str]":
+def _cached_template(release: str, values: str) -> subprocess.CompletedProcess[str]:
     return tool("helm", "template", release, CHART, "--namespace", NAMESPACE, "--values", "-", text=values)
 
 

@@ -39,7 +39,7 @@ class Kubernetes:
             "KUBECONFIG": str(self.config),
         }
 
-    def run(self, *command: object, text: str = "") -> "subprocess.CompletedProcess[str]":
+    def run(self, *command: object, text: str = "") -> subprocess.CompletedProcess[str]:
         words = [*map(str, command)]
         return subprocess.run(words, input=text, env=self._environment, cwd=ROOT, capture_output=True, text=True, check=False)
 
@@ -54,7 +54,7 @@ class Namespace:
         self.kubectl("label", "namespace", self.name, "pod-security.kubernetes.io/enforce=restricted")
         until(lambda: self.objects("serviceaccounts"), what="the account of pods")
 
-    def attempt(self, program: str, *words: object, text: str = "") -> "subprocess.CompletedProcess[str]":
+    def attempt(self, program: str, *words: object, text: str = "") -> subprocess.CompletedProcess[str]:
         return self._kubernetes.run(program, "--kubeconfig", self._kubernetes.config, "--namespace", self.name, *words, text=text)
 
     def kubectl(self, *words: object, text: str = "") -> str:
@@ -68,7 +68,7 @@ class Namespace:
 
     def helm(
         self, values: dict[str, Any], *options: str, release: str = RELEASE, chart: Path = CHART
-    ) -> "subprocess.CompletedProcess[str]":
+    ) -> subprocess.CompletedProcess[str]:
         """Install the chart, or upgrade it."""
         return self.attempt("helm", "upgrade", "--install", release, chart, "--values", "-", *options, text=yaml.safe_dump(values))
 

@@ -98,7 +98,7 @@ class Machine:
     def run(self, line: str, *, retried: Collection[int] = (), **variables: str) -> str:
         """Run a shell line to its end, and return what it prints.  `retried`: exit codes after which it is run again."""
 
-        def run_once() -> "subprocess.CompletedProcess[str] | None":
+        def run_once() -> subprocess.CompletedProcess[str] | None:
             done = subprocess.run(self.command(line, **variables), capture_output=True, text=True, check=False, timeout=_RUN_S_MAX)
             return None if done.returncode in retried else done
 

@@ -64,7 +64,7 @@ class Pods:
         self._others: list[subprocess.Popen[bytes]] = []
         self._update_hosts_file()
 
-    def __enter__(self) -> "Pods":
+    def __enter__(self) -> Pods:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -209,7 +209,7 @@ class Pods:
             try:
                 connection.request("GET", asked["path"])
                 return connection.getresponse().status == 200
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 return False
             finally:
                 connection.close()
@@ -226,7 +226,7 @@ class Pods:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    def _execute(self, *words: str) -> "subprocess.CompletedProcess[str]":
+    def _execute(self, *words: str) -> subprocess.CompletedProcess[str]:
         name = min(self._running)
         host, _ = self._running[name]
         command = self._command_on_host(host, ["coord", "--timeout", f"{_TIMEOUT_S:g}s", *words])
@@ -257,7 +257,7 @@ class Pods:
         """Wait until a node has on its own disk what was acknowledged: a majority of the others is enough for an answer."""
         until(lambda: self.members()[name]["lag"] == 0, f"the whole log on {name}", timeout_s=_TIMEOUT_S)
 
-    def run_outside(self, url: str, *words: str) -> "subprocess.Popen[bytes]":
+    def run_outside(self, url: str, *words: str) -> subprocess.Popen[bytes]:
         """Start `coord` on a machine that is not a pod's."""
         with (self._folder / "outside.log").open("ab") as log:
             process = subprocess.Popen(

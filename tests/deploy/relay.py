@@ -22,7 +22,7 @@ class Relay:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
 
-    def __enter__(self) -> "Relay":
+    def __enter__(self) -> Relay:
         self._thread.start()
         asyncio.run_coroutine_threadsafe(asyncio.start_server(self._accept, sock=self._listener), self._loop).result()
         return self

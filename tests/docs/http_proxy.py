@@ -12,7 +12,7 @@ Response = tuple[int, bytes]
 
 
 class Request(BaseHTTPRequestHandler):
-    server: "Proxy"
+    server: Proxy
 
     def forward(self) -> Response:
         connection = http.client.HTTPSConnection(self.server.console, context=self.server.tls, timeout=120)

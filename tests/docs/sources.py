@@ -77,7 +77,7 @@ def members_of(name: str) -> dict[str, ast.stmt] | None:
     for kind in (node for tree in modules for node in tree.body if isinstance(node, ast.ClassDef) and node.name == name):
         for base in kind.bases:
             text = re.sub(r"\[.*", "", ast.unparse(base)).rpartition(".")[2]
-            inherited = {} if text in ("Protocol", "Generic", "object") else members_of(text)
+            inherited = {} if text in ("Protocol", "object") else members_of(text)
             if inherited is None:
                 return None
             found |= inherited

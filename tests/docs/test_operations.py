@@ -50,7 +50,7 @@ def test_nodes_without_a_disk_can_have_an_access_file():
     assert tomllib.loads(file)["access_file"] == "/etc/coord/tokens.toml"
 
 
-def shell(script: str, directory: Path) -> "subprocess.CompletedProcess[str]":
+def shell(script: str, directory: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["sh", "-ec", script], cwd=directory, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
 

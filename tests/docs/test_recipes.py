@@ -37,13 +37,13 @@ def start(cluster: Dev, tmp_path: Path) -> Start:
         "PYTHONUNBUFFERED": "1",
     }
 
-    def start(*command: str) -> "subprocess.Popen[str]":
+    def start(*command: str) -> subprocess.Popen[str]:
         return subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
     return start
 
 
-def wait_for_results(*machines: "subprocess.Popen[str]") -> tuple[list[int], str]:
+def wait_for_results(*machines: subprocess.Popen[str]) -> tuple[list[int], str]:
     """Return the exit codes in order, and all that was printed."""
     output = "".join(machine.communicate()[0] for machine in machines)
     return sorted(machine.returncode for machine in machines), without_waiting_notes(output)

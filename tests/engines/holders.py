@@ -57,7 +57,7 @@ class Holders:
         command = [sys.executable, str(holder), url, str(self._log), str(self._stop)]
         self._processes = [subprocess.Popen(tied_to_parent(command)) for _ in range(self.COUNT)]
 
-    def __enter__(self) -> "Holders":
+    def __enter__(self) -> Holders:
         until(
             lambda: len({line["pid"] for line in read_json_lines(self._log)}) == self.COUNT,
             "a lock for every holder",

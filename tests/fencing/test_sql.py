@@ -297,7 +297,7 @@ class BlockedTransaction:
         self._engine = engine
         self._pid: Future[int] = Future()
 
-    def begin(self, *steps: Callable[[sa.Connection], object]) -> "Future[None]":
+    def begin(self, *steps: Callable[[sa.Connection], object]) -> Future[None]:
         return self._threads.submit(in_transaction, self._engine, self._record_backend_pid, *steps)
 
     def _record_backend_pid(self, db: sa.Connection) -> None:

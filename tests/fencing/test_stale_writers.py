@@ -255,7 +255,7 @@ def check_every_step(engine: sa.Engine, program: Program) -> None:
         try:
             if run(program(engine), step, meanwhile) is None:
                 break
-        except (StaleToken, sa.exc.OperationalError):
+        except StaleToken, sa.exc.OperationalError:
             assert overtaken
         else:
             assert not overtaken, f"the stale holder passed at step {step}"

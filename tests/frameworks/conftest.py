@@ -24,7 +24,7 @@ class Machine:
         self.environment = environment
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self, command: str) -> "subprocess.Popen[bytes]":
+    def start(self, command: str) -> subprocess.Popen[bytes]:
         with (self.directory / "log").open("ab") as log:
             process = subprocess.Popen(
                 f"exec {command}",

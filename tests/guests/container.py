@@ -94,5 +94,5 @@ def _descendant_named(name: str, pid: int) -> int:
         if Path(f"/proc/{pid}/comm").read_text().strip() == name:
             return pid
         return max((_descendant_named(name, child) for child in children(pid)), default=0)
-    except (FileNotFoundError, ProcessLookupError):  # nspawn's helpers are short-lived
+    except FileNotFoundError, ProcessLookupError:  # nspawn's helpers are short-lived
         return 0

@@ -90,14 +90,14 @@ class Log:
         self.time_ms += duration_ms
         return self.apply(Tick())
 
-    def open(self, ttl_ms: int = 10_000, owner: Owner = OWNER) -> "Process":
+    def open(self, ttl_ms: int = 10_000, owner: Owner = OWNER) -> Process:
         opened = self.apply(OpenSession(ttl_ms, owner)).result
         assert isinstance(opened, SessionOpened)
         return Process(self, opened.session, opened.attachment)
 
     def take_up(
         self, actor: bytes, attempt: int = 1, instance: str = "", name: str = "job", ttl_ms: int = 10_000, owner: Owner = OWNER
-    ) -> "Process":
+    ) -> Process:
         """Open or take over a detached session.  Its request numbers continue after those of the previous process."""
         opened = self.try_take_up(actor, attempt, instance, name, ttl_ms, owner)
         assert isinstance(opened, DetachedOpened)
@@ -282,7 +282,7 @@ class Process:
         assert isinstance(subscribed, Subscribed)
         return subscribed.subscription
 
-    def attach(self) -> "Process":
+    def attach(self) -> Process:
         opened = self.log.apply(OpenAttachment(self.session, OWNER)).result
         assert isinstance(opened, AttachmentOpened)
         return Process(self.log, self.session, opened.attachment)

@@ -7,7 +7,7 @@ each such type has a function here.  Other types get random fields.
 import re
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -46,7 +46,7 @@ from coord_core.types import CandidateId, RequestNumber, TopicNumber, WorkId
 if TYPE_CHECKING:
     from tests.machine.random_entries import Everything, Process
 
-GeneratedRequest: TypeAlias = "tuple[Process, Operation]"
+type GeneratedRequest = tuple[Process, Operation]
 
 #: The values of `order` that waiters choose from.
 ORDERS = (None, None, 1.0, 2.0, 3.0)
@@ -55,59 +55,59 @@ ORDERS = (None, None, 1.0, 2.0, 3.0)
 # --- locks and the like ----------------------------------------------------------------------------------------------------------
 
 
-def _lock_acquire(it: "Everything") -> GeneratedRequest:
+def _lock_acquire(it: Everything) -> GeneratedRequest:
     draw, wait_ms = it.random, it.timeout_ms()
     flags = draw.random() < 0.3, draw.random() < 0.3
     order = draw.choice(ORDERS)
     return it.anyone(), LockAcquire(it.path("lock"), wait_ms, it.owner(), draw.choice((0, 0, 5, 40)), *flags, order)
 
 
-def _lock_release(it: "Everything") -> GeneratedRequest:
+def _lock_release(it: Everything) -> GeneratedRequest:
     held = it.last(LockAcquire)
     return held.process, LockRelease(held.operation.path, held.answer.token, it.random.choice((0, 0, 10)))
 
 
-def _lock_break(it: "Everything") -> GeneratedRequest:
+def _lock_break(it: Everything) -> GeneratedRequest:
     held = it.last(LockAcquire)
     return it.anyone(), LockBreak(held.operation.path, held.answer.token, "it hangs", it.owner(), it.random.random() < 0.6)
 
 
-def _semaphore_acquire(it: "Everything") -> GeneratedRequest:
+def _semaphore_acquire(it: Everything) -> GeneratedRequest:
     draw, wait_ms = it.random, it.timeout_ms()
     terms = draw.randint(1, 2), draw.randint(2, 4), draw.random() < 0.3, draw.random() < 0.2, draw.choice(ORDERS)
     return it.anyone(), SemaphoreAcquire(it.path("semaphore"), wait_ms, it.owner(), *terms)
 
 
-def _semaphore_release(it: "Everything") -> GeneratedRequest:
+def _semaphore_release(it: Everything) -> GeneratedRequest:
     held = it.last(SemaphoreAcquire)
     return held.process, SemaphoreRelease(held.operation.path, held.answer.token)
 
 
-def _semaphore_set_limit(it: "Everything") -> GeneratedRequest:
+def _semaphore_set_limit(it: Everything) -> GeneratedRequest:
     return it.anyone(), SemaphoreSetLimit(it.path("semaphore"), it.random.choice((None, None, 1, 3, 6)))
 
 
-def _read_write_acquire(it: "Everything") -> GeneratedRequest:
+def _read_write_acquire(it: Everything) -> GeneratedRequest:
     return it.anyone(), ReadWriteAcquire(it.path("read-write"), it.timeout_ms(), it.owner(), it.random.random() < 0.4)
 
 
-def _read_write_release(it: "Everything") -> GeneratedRequest:
+def _read_write_release(it: Everything) -> GeneratedRequest:
     held = it.last(ReadWriteAcquire)
     return held.process, ReadWriteRelease(held.operation.path, held.answer.token)
 
 
-def _rate_acquire(it: "Everything") -> GeneratedRequest:
+def _rate_acquire(it: Everything) -> GeneratedRequest:
     burst = it.random.choice((5, 5, 5, 8))
     return it.anyone(), RateAcquire(
         it.path("rate"), it.timeout_ms(), it.random.randint(1, 5), it.random.choice((1, 3)), it.random.choice((7, 10)), burst
     )
 
 
-def _barrier_wait(it: "Everything") -> GeneratedRequest:
+def _barrier_wait(it: Everything) -> GeneratedRequest:
     return it.anyone(), BarrierWait(it.path("barrier"), it.timeout_ms(), it.owner(), 3)
 
 
-def _acquire_for(it: "Everything") -> GeneratedRequest:
+def _acquire_for(it: Everything) -> GeneratedRequest:
     draw = it.random
     acquire: Any = LockAcquire(it.path("lock"), 0, it.owner())
     if draw.random() < 0.5:
@@ -117,18 +117,18 @@ def _acquire_for(it: "Everything") -> GeneratedRequest:
     return it.anyone(), AcquireFor(acquire, draw.choice(("", it.path("done"))), queued)
 
 
-def _release_for(it: "Everything") -> GeneratedRequest:
+def _release_for(it: Everything) -> GeneratedRequest:
     held = it.last(AcquireFor)
     kind = LockRelease if isinstance(held.operation.acquire, LockAcquire) else SemaphoreRelease
     return held.process, ReleaseFor(kind(held.operation.path, held.answer.token), it.path("done"), it.random.choice((10, 100)))
 
 
-def _cancel(it: "Everything") -> GeneratedRequest:
+def _cancel(it: Everything) -> GeneratedRequest:
     process = it.anyone()
     return process, Cancel(RequestNumber(max(1, process.last_request + it.random.choice((-9, -6, -3, -2, -1, 0, 1, 2, 3)))))
 
 
-def _limit_wait(it: "Everything") -> GeneratedRequest:
+def _limit_wait(it: Everything) -> GeneratedRequest:
     earlier = it.last(it.random.choice((LockAcquire, SemaphoreAcquire, ReadWriteAcquire, ElectionEnter)))
     request = RequestNumber(max(1, earlier.process.last_request - it.random.randrange(3)))
     return earlier.process, LimitWait(request, it.random.choice((0, 10, 100, 1000)))
@@ -137,30 +137,30 @@ def _limit_wait(it: "Everything") -> GeneratedRequest:
 # --- values and counters ---------------------------------------------------------------------------------------------------------
 
 
-def _value_set(it: "Everything") -> GeneratedRequest:
+def _value_set(it: Everything) -> GeneratedRequest:
     draw = it.random
     held = it.path("lock") if draw.random() < 0.2 else ""
     ttl_ms, expected = draw.choice((None, 10, 50)), draw.choice((None, None, None, 0))
     return it.anyone(), ValueSet(it.path("value"), draw.randbytes(2), ttl_ms, expected, held)
 
 
-def _value_delete(it: "Everything") -> GeneratedRequest:
+def _value_delete(it: Everything) -> GeneratedRequest:
     path = it.path("once", 20) if it.random.random() < 0.2 else it.path("value")
     return it.anyone(), ValueDelete(path, it.random.choice((None, None, 0)))
 
 
-def _counter_add(it: "Everything") -> GeneratedRequest:
+def _counter_add(it: Everything) -> GeneratedRequest:
     return it.anyone(), CounterAdd(it.path("counter"), it.random.choice((-1, 1, 1, 2**62)))
 
 
-def _counter_set(it: "Everything") -> GeneratedRequest:
+def _counter_set(it: Everything) -> GeneratedRequest:
     return it.anyone(), CounterSet(it.path("counter"), it.random.choice((0, 0, 5)), it.random.choice((None, 1)))
 
 
 # --- streams, elections, groups --------------------------------------------------------------------------------------------------
 
 
-def _subscribe(it: "Everything") -> GeneratedRequest:
+def _subscribe(it: Everything) -> GeneratedRequest:
     kind = it.random.choice(("lock", "value", "counter", "election", "group", "topic", "parking", "parking", "work"))
     if kind != "work":
         consumer = "-consumer" if kind in ("topic", "parking") and it.random.random() < 0.3 else ""
@@ -169,21 +169,21 @@ def _subscribe(it: "Everything") -> GeneratedRequest:
     return joined.process, Subscribe(kind, f"{joined.operation.path}@{joined.answer.member}")
 
 
-def _unsubscribe(it: "Everything") -> GeneratedRequest:
+def _unsubscribe(it: Everything) -> GeneratedRequest:
     subscribed = it.last(Subscribe)
     return subscribed.process, Unsubscribe(subscribed.answer.subscription)
 
 
-def _election_enter(it: "Everything") -> GeneratedRequest:
+def _election_enter(it: Everything) -> GeneratedRequest:
     return it.anyone(), ElectionEnter(it.path("election"), it.owner(), it.random.random() < 0.5)
 
 
-def _election_resign(it: "Everything") -> GeneratedRequest:
+def _election_resign(it: Everything) -> GeneratedRequest:
     entered = it.last(ElectionEnter)
     return entered.process, ElectionResign(entered.operation.path, entered.answer.candidate)
 
 
-def _election_transfer(it: "Everything") -> GeneratedRequest:
+def _election_transfer(it: Everything) -> GeneratedRequest:
     leader, other = it.among(ElectionEnter, lambda entered: entered.answer.epoch > 0), it.last(ElectionEnter, keeps=1)
     to: CandidateId = it.random.choice((CandidateId(0), CandidateId(0), other.answer.candidate))
     # A transfer that the leader requests itself means that the leader has stopped.  A transfer that another process requests waits
@@ -193,23 +193,23 @@ def _election_transfer(it: "Everything") -> GeneratedRequest:
     return process, ElectionTransfer(leader.operation.path, leader.answer.epoch, to, *options)
 
 
-def _group_join(it: "Everything") -> GeneratedRequest:
+def _group_join(it: Everything) -> GeneratedRequest:
     draw = it.random
     announced = draw.choice((0, 1_000)), draw.random() < 0.5
     return it.anyone(), GroupJoin(it.path("group"), draw.randbytes(2), it.owner(), *announced, callable=draw.random() < 0.8)
 
 
-def _group_leave(it: "Everything") -> GeneratedRequest:
+def _group_leave(it: Everything) -> GeneratedRequest:
     joined = it.last(GroupJoin)
     return joined.process, GroupLeave(joined.operation.path, joined.answer.member)
 
 
-def _group_remove(it: "Everything") -> GeneratedRequest:
+def _group_remove(it: Everything) -> GeneratedRequest:
     joined = it.last(GroupJoin, keeps=1)
     return it.anyone(), GroupRemove(joined.operation.path, joined.answer.member)
 
 
-def _group_update(it: "Everything") -> GeneratedRequest:
+def _group_update(it: Everything) -> GeneratedRequest:
     joined, draw = it.last(GroupJoin, keeps=1), it.random
     update = draw.randbytes(draw.randrange(4)), draw.choice((0, 1_000)), draw.random() < 0.5
     return joined.process, GroupUpdate(joined.operation.path, joined.answer.member, *update)
@@ -218,13 +218,13 @@ def _group_update(it: "Everything") -> GeneratedRequest:
 # --- calls of members ------------------------------------------------------------------------------------------------------------
 
 
-def _work_submit(it: "Everything") -> GeneratedRequest:
+def _work_submit(it: Everything) -> GeneratedRequest:
     member, draw = it.among(GroupJoin, lambda joined: joined.operation.callable), it.random
     work = "call", draw.randbytes(draw.choice((1, 40))), draw.choice((None, None, 0, 20, 200)), draw.random() < 0.4
     return it.anyone(), WorkSubmit(member.operation.path, member.answer.member, *work)
 
 
-def _work_begin(it: "Everything") -> GeneratedRequest:
+def _work_begin(it: Everything) -> GeneratedRequest:
     submitted = it.among(WorkSubmit, lambda submitted: True)
     path, number, is_other = submitted.operation.path, submitted.operation.member, it.random.random() < 0.2
     # If the call's member has left, the call may have moved to another member.
@@ -232,18 +232,18 @@ def _work_begin(it: "Everything") -> GeneratedRequest:
     return member.process, WorkBegin(path, member.answer.member, WorkId(submitted.index))
 
 
-def _work_finish(it: "Everything") -> GeneratedRequest:
+def _work_finish(it: Everything) -> GeneratedRequest:
     begun = it.last(WorkBegin)
     outcome = it.random.choice(((b"result",), (b"", "ValueError", "no")))
     return begun.process, WorkFinish(begun.operation.path, begun.operation.member, begun.operation.work, *outcome)
 
 
-def _work_cancel(it: "Everything") -> GeneratedRequest:
+def _work_cancel(it: Everything) -> GeneratedRequest:
     submitted = it.last(WorkSubmit)
     return it.anyone(), WorkCancel(submitted.operation.path, WorkId(submitted.index))
 
 
-def _work_await(it: "Everything") -> GeneratedRequest:
+def _work_await(it: Everything) -> GeneratedRequest:
     submitted = it.among(WorkSubmit, lambda submitted: submitted.answer is not None)
     return submitted.process, WorkAwait(submitted.operation.path, WorkId(submitted.index))
 
@@ -251,30 +251,30 @@ def _work_await(it: "Everything") -> GeneratedRequest:
 # --- topics ----------------------------------------------------------------------------------------------------------------------
 
 
-def _random_retention(it: "Everything") -> Retention:
+def _random_retention(it: Everything) -> Retention:
     draw = it.random
     return Retention(draw.choice((500, 3_000)), draw.choice((None, 1, 10, 100)), draw.choice((None, 1_000, 1_500)))
 
 
-def _consumer_group_name(it: "Everything") -> str:
+def _consumer_group_name(it: Everything) -> str:
     return it.random.choice(("one", "two", "three"))
 
 
-def _topic_number(it: "Everything") -> TopicNumber:
+def _topic_number(it: Everything) -> TopicNumber:
     """Return the number of any topic that was ever created, at any path; or 0."""
     made = it.last(TopicCreate, keeps=1) if it.random.random() < 0.2 else None
     return TopicNumber(0) if made is None or made.answer is None else made.answer.topic
 
 
-def _topic_create(it: "Everything") -> GeneratedRequest:
+def _topic_create(it: Everything) -> GeneratedRequest:
     return it.anyone(), TopicCreate(it.path("topic"), _random_retention(it))
 
 
-def _topic_configure(it: "Everything") -> GeneratedRequest:
+def _topic_configure(it: Everything) -> GeneratedRequest:
     return it.anyone(), TopicConfigure(it.path("topic"), _random_retention(it))
 
 
-def _topic_publish(it: "Everything") -> GeneratedRequest:
+def _topic_publish(it: Everything) -> GeneratedRequest:
     draw = it.random
     held = it.last(LockAcquire, keeps=1) if draw.random() < 0.2 else None
     fence = None if held is None else Fence(held.operation.path, held.answer.token)
@@ -284,32 +284,32 @@ def _topic_publish(it: "Everything") -> GeneratedRequest:
     return it.anyone(), TopicPublish(it.path("topic"), *content, *announced, once, fence, draw.choice((None, 20, 300)))
 
 
-def _topic_append(it: "Everything") -> GeneratedRequest:
+def _topic_append(it: Everything) -> GeneratedRequest:
     return it.anyone(), TopicAppend(it.path("topic"), tuple(Message(b"x" * size) for size in range(it.random.choice((1, 3, 20)))))
 
 
-def _topic_delete(it: "Everything") -> GeneratedRequest:
+def _topic_delete(it: Everything) -> GeneratedRequest:
     return it.anyone(), TopicDelete(it.path("topic", 20))
 
 
-def _topic_commit(it: "Everything") -> GeneratedRequest:
+def _topic_commit(it: Everything) -> GeneratedRequest:
     offset, seeks = it.random.choice((0, 0, 1, 5, 20)), it.random.random() < 0.3
     missed = it.random.choice((None, None, 0, 3))
     return it.anyone(), TopicCommit(it.path("topic"), _consumer_group_name(it), offset, seeks, _topic_number(it), missed)
 
 
-def _topic_claim(it: "Everything") -> GeneratedRequest:
+def _topic_claim(it: Everything) -> GeneratedRequest:
     return it.anyone(), TopicClaim(
         it.path("topic"), _consumer_group_name(it), it.owner(), it.random.random() < 0.3, _topic_number(it)
     )
 
 
-def _topic_release(it: "Everything") -> GeneratedRequest:
+def _topic_release(it: Everything) -> GeneratedRequest:
     claimed = it.last(TopicClaim)
     return claimed.process, TopicRelease(claimed.operation.path, claimed.operation.group, _topic_number(it))
 
 
-def _topic_group_delete(it: "Everything") -> GeneratedRequest:
+def _topic_group_delete(it: Everything) -> GeneratedRequest:
     return it.anyone(), TopicGroupDelete(it.path("topic"), _consumer_group_name(it))
 
 
@@ -325,7 +325,7 @@ _KEYS = (
 )
 
 
-def _park(it: "Everything") -> GeneratedRequest:
+def _park(it: Everything) -> GeneratedRequest:
     draw = it.random
     key, gate, permits = draw.choice(_KEYS)
     piece = f"piece {draw.randrange(8)}", draw.randbytes(draw.choice((1, 100)))
@@ -334,33 +334,33 @@ def _park(it: "Everything") -> GeneratedRequest:
     return it.anyone(), Park(it.path("parking", 3), key, piece[0], piece[1], gate, permits, *terms)
 
 
-def _unpark(it: "Everything") -> GeneratedRequest:
+def _unpark(it: Everything) -> GeneratedRequest:
     parked = it.last(it.random.choice((Park, AcquireAll)))
     return it.anyone(), Unpark(parked.operation.path, parked.operation.key, parked.operation.id)
 
 
-def _purge(it: "Everything") -> GeneratedRequest:
+def _purge(it: Everything) -> GeneratedRequest:
     kind = it.random.choice((Park, AcquireAll))
     parked = [it.among(kind, lambda each: getattr(each.answer, "is_parked", kind is Park)) for _ in range(3)]
     names = tuple(PieceName(each.operation.key, each.operation.id, each.index) for each in parked)
     return it.anyone(), Purge(parked[0].operation.path, names)
 
 
-def _parking_claim(it: "Everything") -> GeneratedRequest:
+def _parking_claim(it: Everything) -> GeneratedRequest:
     return it.anyone(), ParkingClaim(it.path("parking", 8), it.owner(), it.random.random() < 0.2)
 
 
-def _parking_commit(it: "Everything") -> GeneratedRequest:
+def _parking_commit(it: Everything) -> GeneratedRequest:
     claimed = it.last(ParkingClaim, keeps=0.9)
     return claimed.process, ParkingCommit(claimed.operation.path, it.random.choice((0, 1, 2, 5, 10, 20, 40)))
 
 
-def _parking_release(it: "Everything") -> GeneratedRequest:
+def _parking_release(it: Everything) -> GeneratedRequest:
     claimed = it.last(ParkingClaim)
     return claimed.process, ParkingRelease(claimed.operation.path)
 
 
-def _call_next(it: "Everything") -> GeneratedRequest:
+def _call_next(it: Everything) -> GeneratedRequest:
     return it.anyone(), CallNext(it.path("parking"), it.random.choice((it.random.choice(_KEYS)[0], *_JOB_KEYS)))
 
 
@@ -369,7 +369,7 @@ def _call_next(it: "Everything") -> GeneratedRequest:
 _JOB_KEYS = ("job a", "job b", "job c")
 
 
-def _need(it: "Everything") -> Need:
+def _need(it: Everything) -> Need:
     draw = it.random
     pauses = draw.choice(((), (it.path("pause", 2),), (it.path("pause", 2), it.path("semaphore"))))
     lock = Need(LOCK, it.path("lock", 6), pauses=pauses)
@@ -379,7 +379,7 @@ def _need(it: "Everything") -> Need:
     return draw.choice((lock, permits, permits, rate, rate))
 
 
-def _acquire_all(it: "Everything") -> GeneratedRequest:
+def _acquire_all(it: Everything) -> GeneratedRequest:
     """Return a new job, a parked one that comes back, or the release of a need of one that was granted."""
     draw = it.random
     chance = draw.random()
@@ -401,15 +401,15 @@ def _acquire_all(it: "Everything") -> GeneratedRequest:
     return it.anyone(), AcquireAll(*names, it.owner(), needs, *flags, *copies, wait, draw.choice((0, 1_000, 100_000)))
 
 
-def _recheck(it: "Everything") -> GeneratedRequest:
+def _recheck(it: Everything) -> GeneratedRequest:
     return it.anyone(), Recheck(it.path("parking"), it.random.choice(("", *_JOB_KEYS)))
 
 
-def _expire(it: "Everything") -> GeneratedRequest:
+def _expire(it: Everything) -> GeneratedRequest:
     return it.anyone(), Expire(it.path("parking", 3), it.random.choice((("one",), ("two", "one"), ("",))))
 
 
-def _pause(it: "Everything") -> GeneratedRequest:
+def _pause(it: Everything) -> GeneratedRequest:
     path = it.random.choice((it.path("pause", 2), it.path("semaphore")))
     return it.anyone(), Pause(path, it.random.choice((None, 0, 20, 200)), it.random.choice((0, 100)))
 
@@ -417,13 +417,13 @@ def _pause(it: "Everything") -> GeneratedRequest:
 # --- all other operations ---------------------------------------------------------------------------------------------------------
 
 
-def _random_operation(kind: type, it: "Everything") -> GeneratedRequest:
+def _random_operation(kind: type, it: Everything) -> GeneratedRequest:
     """Return an operation with random values that match the types of its fields."""
     fields = {field.name: _random_field_value(kind.__name__, field, it) for field in msgspec.structs.fields(kind)}
     return it.anyone(), kind(**fields)
 
 
-def _random_field_value(kind: str, field: msgspec.structs.FieldInfo, it: "Everything") -> Any:
+def _random_field_value(kind: str, field: msgspec.structs.FieldInfo, it: Everything) -> Any:
     draw = it.random
     if field.name == "path":
         # Choose the path by the first word of the operation's name, so that `CounterAdd` and `CounterSet` use the same paths.
@@ -438,7 +438,7 @@ def _random_field_value(kind: str, field: msgspec.structs.FieldInfo, it: "Everyt
 
 
 #: The generator function for each type of operation.
-OPERATIONS: dict[type, "Callable[[Everything], GeneratedRequest]"] = {
+OPERATIONS: dict[type, Callable[[Everything], GeneratedRequest]] = {
     LockAcquire: _lock_acquire,
     LockRelease: _lock_release,
     LockBreak: _lock_break,

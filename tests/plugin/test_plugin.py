@@ -59,7 +59,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def _run_pytest(project: Path, *arguments: str) -> "subprocess.CompletedProcess[str]":
+def _run_pytest(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(project / "site")}
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--rootdir", str(project), *arguments]
     return subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False, timeout=800)

@@ -52,7 +52,7 @@ def allowed_actions(url: str) -> list[str]:
         try:
             with coord_core.Client(url) as client:
                 action(client)
-        except (coord_core.AuthenticationFailed, coord_core.PermissionDenied):
+        except coord_core.AuthenticationFailed, coord_core.PermissionDenied:
             continue
         allowed.append(name)
     return allowed

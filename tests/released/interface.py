@@ -113,7 +113,7 @@ def _format_signature(name: str, call: Callable[..., Any]) -> str:
         return name
     try:
         signature = inspect.signature(call)
-    except (TypeError, ValueError):  # some built-ins have no signature, for example an exception class with the default constructor
+    except TypeError, ValueError:  # some built-ins have no signature, for example an exception class with the default constructor
         return name
     parameters = [
         parameter.replace(annotation=parameter.empty, default=parameter.empty if parameter.default is parameter.empty else ...)
@@ -162,7 +162,7 @@ def _exposed_types(thing: Any, follow_aliases: bool) -> Iterator[type]:
 def _hints(thing: Any) -> Mapping[str, Any]:
     try:
         return typing.get_type_hints(thing)
-    except (TypeError, NameError):  # the object has no type hints, or a hint names a type that is imported only for type checkers
+    except TypeError, NameError:  # the object has no type hints, or a hint names a type that is imported only for type checkers
         return {}
 
 

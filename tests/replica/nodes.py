@@ -2,7 +2,6 @@
 
 import random
 from collections.abc import Callable
-from typing import TypeVar
 
 from coord_core.protocol.unions import Operation
 from coord_core.protocol.values import ValueSet
@@ -12,8 +11,6 @@ from coord_core.storage.snapshots import StoredSnapshot
 from coord_core.types import SessionId
 from tests.replica.harness import TICK_MS, Driver, call, raft_config, restored
 from tests.simulator.disks.memory_storage import MemoryStorage
-
-F = TypeVar("F")
 
 #: A snapshot every twenty entries, in small chunks, with almost no log kept before it.
 SMALL_SNAPSHOTS = SnapshotConfig(entries=20, trailing_entries=5, chunk_bytes=200, stage_bytes=400)
@@ -186,5 +183,5 @@ class Nodes(Driver):
         assert found is not None
         return found
 
-    def facts_of(self, kind: type[F], node: int = 0) -> list[F]:
+    def facts_of[F](self, kind: type[F], node: int = 0) -> list[F]:
         return [fact for noted_by, fact in self.facts if isinstance(fact, kind) and node in (0, noted_by)]

@@ -36,7 +36,7 @@ class Writer:
         self._sent = 0
 
     @classmethod
-    async def of(cls, address: str) -> "Writer":
+    async def of(cls, address: str) -> Writer:
         client = await RawClient.connect_and_greet(address)
         return cls(client, await client.open_session())
 

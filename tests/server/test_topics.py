@@ -32,19 +32,19 @@ async def nodes(tmp_path: object) -> AsyncIterator[Nodes]:
 
 
 @asynccontextmanager
-async def topic_of(nodes: Nodes, path: str = "/t") -> AsyncIterator["coord_core.AsyncDistributedTopic"]:
+async def topic_of(nodes: Nodes, path: str = "/t") -> AsyncIterator[coord_core.AsyncDistributedTopic]:
     addresses = ",".join(server.client_address for server in nodes.running.values())
     async with await coord_core.connect_async(f"coord://{addresses}") as client:
         yield client.topic(path)
 
 
-async def publish(topic: "coord_core.AsyncDistributedTopic", count: int, first: int = 0, size: int = 200) -> None:
+async def publish(topic: coord_core.AsyncDistributedTopic, count: int, first: int = 0, size: int = 200) -> None:
     for begin in range(first, first + count, 200):
         numbers = range(begin, min(begin + 200, first + count))
         await asyncio.gather(*(topic.publish(b"%d" % number + b"." * size) for number in numbers))
 
 
-async def read(topic: "coord_core.AsyncDistributedTopic", first: int = 0) -> list[int]:
+async def read(topic: coord_core.AsyncDistributedTopic, first: int = 0) -> list[int]:
     """Return the numbers in all messages, which equal their offsets."""
     found = await topic.read(first, 1_000_000)
     assert [message.offset for message in found] == list(range(found[0].offset, found[0].offset + len(found)))

@@ -37,7 +37,6 @@ from collections.abc import Generator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeAlias
 
 import click
 
@@ -51,7 +50,7 @@ PROGRESS_INTERVAL_S = 10.0
 EACH = "each"
 
 #: A seed and the name of its fault mix; None: the seed picks a random mix.
-Case: TypeAlias = tuple[int, str | None]
+type Case = tuple[int, str | None]
 
 #: The exit code that shells report for a command that was interrupted with Ctrl-C.
 INTERRUPTED = 128 + signal.SIGINT
@@ -141,7 +140,7 @@ class Tally:
         return "\n".join(lines)
 
 
-def _run_cases(cases: Sequence[Case], until_s: float, jobs: int) -> Generator[Report | Failure, None, None]:
+def _run_cases(cases: Sequence[Case], until_s: float, jobs: int) -> Generator[Report | Failure]:
     """Yield the outcomes in the order of the cases, for those that started in time.  Closing the generator ends the processes."""
     # Ctrl-C reaches every process in the foreground, but only this one must react.  The workers inherit SIG_IGN, because Ctrl-C may
     # arrive before they run their first line.

@@ -5,7 +5,6 @@ This code does what the docstring of `coord_core.client.session.session` demands
 
 from collections.abc import Callable, Hashable
 from dataclasses import replace
-from typing import TypeAlias
 
 import msgspec
 
@@ -25,8 +24,8 @@ from tests.simulator.node import Node
 from tests.simulator.process import Process
 from tests.simulator.simulator import MILLISECOND, Simulator, Timer, Violation
 
-Then: TypeAlias = Callable[[Outcome], None]
-Sink: TypeAlias = Callable[[Delivery], None]
+type Then = Callable[[Outcome], None]
+type Sink = Callable[[Delivery], None]
 
 #: If a session asks for an immediate wake-up this many times in a row, a real process would be in a busy loop.
 SPINS_MAX = 50
@@ -44,7 +43,7 @@ class ClientProcess(Process):
         config: SessionConfig,
         *,
         drift: float,
-        parent: "ClientProcess | None" = None,
+        parent: ClientProcess | None = None,
     ) -> None:
         super().__init__(simulator, name, drift=drift)
         if parent is not None:

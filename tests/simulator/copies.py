@@ -39,7 +39,7 @@ MOVE_US = MOVE_AFTER_MS * MILLISECOND + 2 * SECOND
 class PeerConnection:
     """A connection between two nodes, including the attempt to connect.  Both ends see when it is closed."""
 
-    caller: "AddressedNode"
+    caller: AddressedNode
     identity: PeerIdentity
     #: The member that the caller wants to reach, with its address.
     member: Member
@@ -49,7 +49,7 @@ class PeerConnection:
     is_decided: bool = False
     is_closed: bool = False
     #: The node at the other end, once it has accepted the connection.
-    target: "AddressedNode | None" = None
+    target: AddressedNode | None = None
     target_boot_id: int = 0
     pipe: Pipe | None = None
 
@@ -61,7 +61,7 @@ class PeerConnection:
 class AddressedNode(Node):
     """A node with network addresses, which `Copies.add` assigns."""
 
-    site: "Copies"
+    site: Copies
     identity: PeerIdentity
     #: Further addresses to which the node announces its own, as in the setting `join`.
     join: tuple[str, ...] = ()

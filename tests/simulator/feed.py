@@ -6,7 +6,6 @@ The checkers and the listener get each item.  The feed then acknowledges it: at 
 import random
 from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
 
 from coord_core.client.session.subscriptions import Delivery, StateDelivered, SubscriptionEnded
 from coord_core.protocol.unions import Record
@@ -15,7 +14,7 @@ from tests.simulator.client import ClientProcess
 from tests.simulator.simulator import MILLISECOND
 from tests.simulator.workloads.locks import SharedRecords
 
-Item: TypeAlias = Record | StateDelivered
+type Item = Record | StateDelivered
 
 #: How fast a listener processes items: at once, slowly, or at once with long pauses in between.
 LISTENER_SPEEDS = ("prompt", "prompt", "slow", "moody")

@@ -7,14 +7,10 @@ its call.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-Action = TypeVar("Action")
-Outcome = TypeVar("Outcome")
 
 
 @dataclass(slots=True, eq=False)
-class Observed(Generic[Action, Outcome]):
+class Observed[Action, Outcome]:
     """One operation of one client on one key."""
 
     client: str
@@ -33,7 +29,7 @@ class Observed(Generic[Action, Outcome]):
         return f"[{self.called}-{until}] {self.client} {self.key} {self.action} -> {outcome}"
 
 
-class History(Generic[Action, Outcome]):
+class History[Action, Outcome]:
     """Records operations when they are called and when they return."""
 
     def __init__(self) -> None:

@@ -32,7 +32,7 @@ class Host:
         # The start of the current pause, and the clock that does not count it.
         self._paused: tuple[int, ClockKind] | None = None
 
-    def runs(self, process: "ClientProcess") -> None:
+    def runs(self, process: ClientProcess) -> None:
         """Add a process to this machine."""
         self.resume()
         self._processes = [other for other in self._processes if other.up and other is not process] + [process]

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from coord_core.machine.base.bounds import CALL_BYTES_PER_MEMBER_MAX, SEGMENTS_MAX, SLICE_EVERY_MS, WINDOW_CONTROL_MAX
 from coord_core.machine.base.detached_state import ACTORS_KEPT
@@ -30,8 +30,6 @@ from coord_core.machine.parking.waiting_queues import WaitingQueues, has_capacit
 from coord_core.protocol.locks import LISTED_KINDS
 from coord_core.types import AttachmentId, SubscriptionId
 from tests.simulator.job_invariants import check_jobs
-
-R = TypeVar("R")
 
 
 def check(machine: Machine) -> None:
@@ -61,7 +59,7 @@ def check(machine: Machine) -> None:
     _check_timers(machine)
 
 
-def _resource_of_type(machine: Machine, kind: type[R]) -> R:
+def _resource_of_type[R](machine: Machine, kind: type[R]) -> R:
     """Return the machine's resource of a type."""
     resources: list[Any] = machine._registry.resources
     return next(resource for resource in resources if isinstance(resource, kind))

@@ -15,16 +15,14 @@ it reaches the limit, the result is UNDECIDED, never LINEARIZABLE.
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from tests.simulator.history import Observed
-
-State = TypeVar("State", bound=Hashable)
 
 STEPS_MAX = 200_000
 
 
-class Model(Protocol[State]):
+class Model[State: Hashable](Protocol):
     """A sequential object."""
 
     def initial(self) -> State: ...
@@ -82,12 +80,14 @@ class _Event:
             self.after.before = self
 
 
-def check_history(model: Model[State], operations: Sequence[Observed[Any, Any]], *, steps_max: int = STEPS_MAX) -> CheckResult:
+def check_history[State: Hashable](
+    model: Model[State], operations: Sequence[Observed[Any, Any]], *, steps_max: int = STEPS_MAX
+) -> CheckResult:
     """Return whether `operations`, which are of one key, are linearizable for `model`."""
     return _Search(model, operations, steps_max).run()
 
 
-class _Search(Generic[State]):
+class _Search[State: Hashable]:
     def __init__(self, model: Model[State], operations: Sequence[Observed[Any, Any]], steps_max: int) -> None:
         self._model = model
         self._operations = operations

@@ -58,12 +58,12 @@ class ProcessLoop:
     def get_debug(self) -> bool:
         return False
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         if self.is_dead:
             raise Killed
         return asyncio.Future(loop=self._as_loop)
 
-    def create_task(self, work: Coroutine[Any, Any, Any], **more: Any) -> "asyncio.Task[Any]":
+    def create_task(self, work: Coroutine[Any, Any, Any], **more: Any) -> asyncio.Task[Any]:
         task = asyncio.Task(work, loop=self._as_loop, **more)
         self._tasks[task] = work
         task.add_done_callback(self._tasks.pop)
@@ -135,6 +135,6 @@ class ProcessLoop:
             asyncio._set_running_loop(outer)
 
 
-def _raise_task_error(task: "asyncio.Task[Any]") -> None:
+def _raise_task_error(task: asyncio.Task[Any]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         raise error

@@ -7,7 +7,6 @@ search need not guess.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from tests.simulator.history import Observed
 
@@ -57,12 +56,12 @@ class Deleted:
     pass
 
 
-RegisterAction: TypeAlias = Read | Write | Delete
-RegisterOutcome: TypeAlias = Seen | Written | Deleted
-RegisterOperation: TypeAlias = Observed[RegisterAction, RegisterOutcome]
+type RegisterAction = Read | Write | Delete
+type RegisterOutcome = Seen | Written | Deleted
+type RegisterOperation = Observed[RegisterAction, RegisterOutcome]
 
 #: (highest version ever, current version, current value); version 0 is "no value".
-RegisterState: TypeAlias = tuple[int, int, bytes]
+type RegisterState = tuple[int, int, bytes]
 
 
 class RegisterModel:
@@ -185,12 +184,12 @@ class NotHeld:
     """The release was refused: this token does not hold the lock."""
 
 
-LockAction: TypeAlias = Acquire | Release | Lapse | QueryHolder
-LockOutcome: TypeAlias = Holds | HeldBy | Released | NotHeld
-LockOperation: TypeAlias = Observed[LockAction, LockOutcome]
+type LockAction = Acquire | Release | Lapse | QueryHolder
+type LockOutcome = Holds | HeldBy | Released | NotHeld
+type LockOperation = Observed[LockAction, LockOutcome]
 
 #: (highest fencing token so far, fencing token of the holder or 0).
-LockModelState: TypeAlias = tuple[int, int]
+type LockModelState = tuple[int, int]
 
 
 class LockModel:

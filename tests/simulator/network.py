@@ -102,7 +102,7 @@ class Network:
     def keeps(self, source: str, target: str) -> bool:
         return self._blocked.get((source, target), False)
 
-    def stopped(self, pipe: "Pipe") -> None:
+    def stopped(self, pipe: Pipe) -> None:
         self._stopped.append(pipe)
 
     # --- peers --------------------------------------------------------------------------------------------------------------------
@@ -176,7 +176,7 @@ class Network:
 
     # --- clients ------------------------------------------------------------------------------------------------------------------
 
-    def pair(self, client: Host, server: Host) -> tuple["Pipe", "Pipe"]:
+    def pair(self, client: Host, server: Host) -> tuple[Pipe, Pipe]:
         """Return the two directions of a new connection: client to server, server to client."""
         return Pipe(self, client.machine, server, reliable=True), Pipe(self, server.machine, client, reliable=True)
 

@@ -39,7 +39,7 @@ class Site(Protocol):
     def configuration(self) -> Configuration:
         """The configuration in the committed log."""
 
-    def create_node(self, applicant: "Applicant", bootstrap: Bootstrap) -> None:
+    def create_node(self, applicant: Applicant, bootstrap: Bootstrap) -> None:
         """Start a new node on an empty disk."""
 
 

@@ -87,7 +87,7 @@ class Failure(AssertionError):
         self.seed = seed
         self.cause = cause
 
-    def __reduce__(self) -> tuple[Callable[..., "Failure"], tuple[object, ...]]:
+    def __reduce__(self) -> tuple[Callable[..., Failure], tuple[object, ...]]:
         return _unpickle_failure, (self.seed, self.replay, str(self))
 
 

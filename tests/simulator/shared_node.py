@@ -5,7 +5,7 @@ It does what `server.standby.takeover` and `server.standby.standby_clients` do, 
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 from coord_core.errors import Fenced, LostTail, NodeError
 from coord_core.protocol.members import Member
@@ -34,8 +34,6 @@ from tests.simulator.node import Node, NodeObserver, Pace
 from tests.simulator.process import Process
 from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
 
-T = TypeVar("T")
-
 #: The active node's heartbeat interval, the poll interval of a standby, and how long a standby waits for a missing heartbeat.
 BEAT_US = 200 * MILLISECOND
 POLL_INTERVAL_US = 100 * MILLISECOND
@@ -54,7 +52,7 @@ START_S = 1_780_272_000
 class InlineStorageThread:
     """A storage thread that runs its work immediately."""
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         return work()
 
 

@@ -335,7 +335,7 @@ def test_repeated_takeovers_lose_no_write(open_shared: Open) -> None:
                         restored = storage.load()
                         assert restored is not None
                         take(storage, restored.next_staging, index, index - 3)
-            except (Fenced, Unavailable):
+            except Fenced, Unavailable:
                 pass
             except BaseException as error:
                 failures.append(error)

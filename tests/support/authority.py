@@ -18,7 +18,7 @@ from coord_core.config import TlsConfig
 class Authority:
     """A certificate authority, which issues certificates for 127.0.0.1 by default.  Its own certificate is in `file`."""
 
-    def __init__(self, folder: Path, *, issuer: "Authority | None" = None, key_usage: bool = True) -> None:
+    def __init__(self, folder: Path, *, issuer: Authority | None = None, key_usage: bool = True) -> None:
         """`issuer`: None for a self-signed root.  `key_usage`: without this extension, clients refuse the certificate."""
         folder.mkdir()
         self._folder = folder

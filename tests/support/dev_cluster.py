@@ -42,14 +42,14 @@ def is_running(pid: int) -> bool:
     """Whether any thread of the process is alive.  The main thread may be a zombie while another one still writes to the disk."""
     try:
         return any(map(_is_alive, Path(f"/proc/{pid}/task").glob("*/stat")))
-    except (FileNotFoundError, ProcessLookupError):  # the process exited while its threads were listed
+    except FileNotFoundError, ProcessLookupError:  # the process exited while its threads were listed
         return False
 
 
 def _is_alive(stat: Path) -> bool:
     try:
         return stat.read_text().rsplit(")", 1)[1].split()[0] not in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 
@@ -85,7 +85,7 @@ class Dev:
         self.url: str = self.first["url"]
         self.pids: dict[str, int] = {node["name"]: node["pid"] for node in self.first["nodes"]}
 
-    def within(self, namespace: str) -> "Dev":
+    def within(self, namespace: str) -> Dev:
         """Return the same cluster, with a namespace in its URL."""
         same = copy.copy(self)
         same.url = f"{self.url.rstrip('/')}/{namespace}"
@@ -123,7 +123,7 @@ class Dev:
 
 
 @contextlib.contextmanager
-def running(cluster: Dev, *words: str, **more: Any) -> Iterator["subprocess.Popen[str]"]:
+def running(cluster: Dev, *words: str, **more: Any) -> Iterator[subprocess.Popen[str]]:
     """Run `coord` in the background, and kill it at the end of the block."""
     command = [*COORD, "--url", cluster.url, *words]
     with subprocess.Popen(command, **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True, **more}) as process:
@@ -138,17 +138,17 @@ def running(cluster: Dev, *words: str, **more: Any) -> Iterator["subprocess.Pope
 _QUERY_COMMANDS = {"backup", "bus", "elections", "group", "locks", "members", "parking", "sessions", "status", "topic"}
 
 
-def coord(*arguments: str, seconds: float = TIMEOUT_S, **more: Any) -> "subprocess.CompletedProcess[str]":
+def coord(*arguments: str, seconds: float = TIMEOUT_S, **more: Any) -> subprocess.CompletedProcess[str]:
     """Run `coord` to completion.  Queries run in this process, because starting an interpreter takes longer than the query."""
     if not more and "--" not in arguments and not _QUERY_COMMANDS.isdisjoint(arguments):
         return coord_in_process(*arguments)
     return subprocess.run([*COORD, *arguments], capture_output=True, text=True, timeout=seconds, check=False, **more)
 
 
-def retry_until_answered(command: Callable[[], "subprocess.CompletedProcess[str]"]) -> "subprocess.CompletedProcess[str]":
+def retry_until_answered(command: Callable[[], subprocess.CompletedProcess[str]]) -> subprocess.CompletedProcess[str]:
     """Repeat a command with a short timeout until the cluster responds in time, which a busy machine may not do at first."""
 
-    def run_again() -> "subprocess.CompletedProcess[str] | None":
+    def run_again() -> subprocess.CompletedProcess[str] | None:
         found = command()
         is_late = found.returncode == Exit.UNAVAILABLE or "waiting for" in found.stderr
         return None if is_late else found
@@ -162,7 +162,7 @@ def without_waiting_notes(output: str) -> str:
     return re.sub(r"(?m)^coord: waiting for .*\n", "", output)
 
 
-def coord_in_process(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def coord_in_process(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run `coord` in this process.  It must not fork or handle signals, so this is for queries and usage errors."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):

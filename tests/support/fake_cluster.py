@@ -93,7 +93,7 @@ class FakeCluster:
         self._started_s = 0.0
         self._alarm: asyncio.TimerHandle | None = None
 
-    async def start(self) -> "FakeCluster":
+    async def start(self) -> FakeCluster:
         self._started_s = asyncio.get_running_loop().time()
         for node in self.nodes:
             await node.start()
@@ -178,7 +178,7 @@ class FakeCluster:
             wait_s = max(0, deadline_ms - self.now_ms()) / 1000
             self._alarm = asyncio.get_running_loop().call_later(wait_s + 0.001, self.apply, Tick())
 
-    def submit(self, peer: "Peer", seq: int, command: Command) -> None:
+    def submit(self, peer: Peer, seq: int, command: Command) -> None:
         if isinstance(command, Call) and self.busy > 0:
             self.busy -= 1
             peer.send_message(Reply(seq, Failed("Busy", "try again", {"limit": "test"})))

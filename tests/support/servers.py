@@ -68,12 +68,12 @@ class RawClient:
         self.seq = 0
 
     @classmethod
-    async def dial(cls, address: str, **options: Any) -> "RawClient":
+    async def dial(cls, address: str, **options: Any) -> RawClient:
         host, _, port = address.rpartition(":")
         return cls(*await asyncio.open_connection(host, int(port), **options))
 
     @classmethod
-    async def connect_and_greet(cls, address: str, **fields: Any) -> "RawClient":
+    async def connect_and_greet(cls, address: str, **fields: Any) -> RawClient:
         client = await cls.dial(address)
         assert isinstance(await client.greet(hello(**fields)), Welcome)
         return client

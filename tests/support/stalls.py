@@ -108,7 +108,7 @@ def children_by_parent() -> dict[int, list[int]]:
     return children
 
 
-def stall_tests(process: int, started_tests: "queue.Queue[str]", seed: int) -> None:
+def stall_tests(process: int, started_tests: queue.Queue[str], seed: int) -> None:
     """Stop the tests of one process while it runs."""
     rng, wait_s = random.Random(), 1.0
     while os.path.exists(f"/proc/{process}"):

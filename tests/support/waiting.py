@@ -3,9 +3,6 @@
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 #: Long enough for a busy machine.  Only a failing test waits for so long.
 TIMEOUT_S = 90.0
@@ -14,7 +11,7 @@ TIMEOUT_S = 90.0
 _PAUSE_SHARE, _PAUSE_S_MAX = 0.1, 0.05
 
 
-def until(condition: Callable[[], T], what: str = "the condition", *, timeout_s: float = TIMEOUT_S, poll_s: float = 0.01) -> T:
+def until[T](condition: Callable[[], T], what: str = "the condition", *, timeout_s: float = TIMEOUT_S, poll_s: float = 0.01) -> T:
     """Return the first true value of `condition()`.  Fails with `what` after the timeout."""
     started_s = time.monotonic()
     while not (value := condition()):
@@ -22,7 +19,7 @@ def until(condition: Callable[[], T], what: str = "the condition", *, timeout_s:
     return value
 
 
-async def until_async(
+async def until_async[T](
     condition: Callable[[], T], what: str = "the condition", *, timeout_s: float = TIMEOUT_S, in_thread: bool = False
 ) -> T:
     """As `until`, also for a coroutine function.  `in_thread`: the condition blocks, so another thread evaluates it."""

@@ -74,7 +74,7 @@ class Evidence:
     proved: set[str] = field(default_factory=set)
 
     @classmethod
-    def of(cls, directory: Path) -> "Evidence":
+    def of(cls, directory: Path) -> Evidence:
         evidence = cls()
         for path in sorted(directory.glob("*.jsonl")):
             evidence._read_file(path)

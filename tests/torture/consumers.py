@@ -22,7 +22,7 @@ from tests.torture.records import GroupStarted, Processed, Recorder, now_ns
 #: How far back a group starts if its start position is a time.
 AGO_S = 1.0
 OFFSET = 5
-STARTS: dict[str, "str | int | timedelta"] = {
+STARTS: dict[str, str | int | timedelta] = {
     "earliest": "earliest",
     "latest": "latest",
     "offset": OFFSET,
@@ -40,7 +40,7 @@ class Group:
     start: str
 
     @classmethod
-    def parse(cls, text: str) -> "Group":
+    def parse(cls, text: str) -> Group:
         return cls(*text.split(":"))
 
     def __str__(self) -> str:
@@ -105,7 +105,7 @@ class GroupConsumer:
         self._recorder.write(Processed(now_ns(), self._name, *place, message.payload.decode(), asked, got))
 
 
-async def _stdin_closed() -> "asyncio.Future[bytes]":
+async def _stdin_closed() -> asyncio.Future[bytes]:
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     return asyncio.ensure_future(reader.read())

@@ -7,7 +7,6 @@ return after the response, so the effect happened between the two.
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 
@@ -98,7 +97,7 @@ class LivenessProved(_Line, frozen=True, tag="proved"):
     client: str
 
 
-Record: TypeAlias = Called | Returned | Believed | GroupStarted | Processed | SessionStateChanged | LivenessProved
+Record = Called | Returned | Believed | GroupStarted | Processed | SessionStateChanged | LivenessProved
 
 _decoder = msgspec.json.Decoder(Record)
 _encoder = msgspec.json.Encoder()

@@ -56,5 +56,5 @@ def _success_times(outcome: Outcome) -> Iterable[int]:
     return (one.returned.at for one in outcome.evidence.operations if one.returned is not None and one.result in SUCCESS_RESULTS)
 
 
-def _format_counts(counts: "Counter[str] | dict[str, int]") -> str:
+def _format_counts(counts: Counter[str] | dict[str, int]) -> str:
     return ", ".join(f"{count} {what}" for what, count in sorted(counts.items())) or "none"

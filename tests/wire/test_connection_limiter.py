@@ -190,7 +190,7 @@ class ConnectionStorm:
         if self._limiter.add(attempt, 1_000):
             self._turns.append(attempt)
 
-    def end(self, attempt: "Attempt", *, is_inside: bool) -> None:
+    def end(self, attempt: Attempt, *, is_inside: bool) -> None:
         if attempt.has_started:
             self._limiter.discard(attempt)
         if is_inside:

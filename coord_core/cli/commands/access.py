@@ -221,7 +221,7 @@ class _Cluster:
         """Return the nodes whose access files have a name, as text."""
         return ", ".join(self._in_files[name].nodes) if name in self._in_files else ""
 
-    def change(self, commands: "Sequence[AccessChange]") -> "AccessChanged":
+    def change(self, commands: Sequence[AccessChange]) -> AccessChanged:
         """Apply the commands, wait until the nodes have them, and return the result of the latest."""
         import asyncio
 
@@ -229,7 +229,7 @@ class _Cluster:
         from coord_core.client.client import AsyncClient
         from coord_core.client.operators.access import wait_for_revision
 
-        async def send() -> "AccessChanged":
+        async def send() -> AccessChanged:
             results: list[AccessChanged] = []
             for at in range(0, len(commands), _CHANGES_AT_A_TIME):
                 results += await asyncio.gather(*map(client._core.driver().command, commands[at : at + _CHANGES_AT_A_TIME]))
@@ -242,7 +242,7 @@ class _Cluster:
         return latest
 
 
-def stored_in_cluster(settings: Settings) -> "dict[str, AccessEntry]":
+def stored_in_cluster(settings: Settings) -> dict[str, AccessEntry]:
     """Return the stored names, for a command that also works without the cluster.  Raises `CoordError` if it cannot be asked."""
     from dataclasses import replace
 
@@ -251,11 +251,11 @@ def stored_in_cluster(settings: Settings) -> "dict[str, AccessEntry]":
     return _Cluster(replace(settings, timeout=min(settings.timeout, ASK_S))).stored
 
 
-def _content(entry: "AccessEntry") -> tuple[tuple[str, ...], str, tuple[str, ...], int]:
+def _content(entry: AccessEntry) -> tuple[tuple[str, ...], str, tuple[str, ...], int]:
     return entry.hashes, entry.role, entry.namespaces, entry.expires_ms
 
 
-def _row_with_use(known: "KnownName") -> dict[str, Any]:
+def _row_with_use(known: KnownName) -> dict[str, Any]:
     return row_of(known.entry) | {
         "source": known.source,
         "nodes": list(known.nodes),

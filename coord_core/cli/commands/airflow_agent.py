@@ -18,7 +18,7 @@ import os
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import click
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from coord_core.client.resources.election import AsyncDistributedLeaderElection
     from coord_core.client.resources.lock import AsyncDistributedLock
 
-T = TypeVar("T")
 
 #: Seconds between two tries while the cluster refuses or does not answer.
 _RETRY_DELAY_S = 1.0
@@ -188,7 +187,7 @@ async def _run_agent(participation: Participation, on_elected: str | None, on_lo
     return Exit.OK
 
 
-async def _participate_in_election(participation: Participation, client: "AsyncClient", hooks: Hooks) -> None:
+async def _participate_in_election(participation: Participation, client: AsyncClient, hooks: Hooks) -> None:
     """Join the group, and be a candidate while the scheduler is healthy.  Start again after each lost session."""
 
     async def elected(epoch: int) -> None:
@@ -200,7 +199,7 @@ async def _participate_in_election(participation: Participation, client: "AsyncC
         notify_systemd(f"STATUS={participation.member} does not lead {participation.election}")
         await hooks.lost()
 
-    async def campaign_while_healthy(election: "AsyncDistributedLeaderElection") -> None:
+    async def campaign_while_healthy(election: AsyncDistributedLeaderElection) -> None:
         notify_systemd(f"STATUS={participation.member} is a candidate in {participation.election}")
         await _retry_until_answered(participation, partial(election.on_election, elected, lost))
         participation.settings.note(f"coord: {participation.member} is a candidate in {participation.election}")
@@ -208,13 +207,13 @@ async def _participate_in_election(participation: Participation, client: "AsyncC
         report(f"{await participation.health.wait_unhealthy(report)}; resigning")
         await lost()  # run the --on-lost hook before another agent becomes the leader
 
-    async def withdraw(election: "AsyncDistributedLeaderElection") -> None:
+    async def withdraw(election: AsyncDistributedLeaderElection) -> None:
         await _retry_until_answered(participation, election.resign)
         await lost()  # the agent may have lost its session, or been elected just before it resigned
         await _wait_resigned(participation, client, election)
         await _release_name_lock(name)
 
-    async def take_turns(election: "AsyncDistributedLeaderElection") -> None:
+    async def take_turns(election: AsyncDistributedLeaderElection) -> None:
         while True:
             await participation.health.wait_healthy(report)
             await _retry_until_answered(participation, partial(_acquire_name_lock, participation, name))
@@ -237,7 +236,7 @@ async def _participate_in_election(participation: Participation, client: "AsyncC
         await withdraw(election)
 
 
-async def _record_first_leader(participation: Participation, client: "AsyncClient") -> None:
+async def _record_first_leader(participation: Participation, client: AsyncClient) -> None:
     """Record this deployment if it is the first to lead.  Its sensors may not run before another one takes over."""
     try:
         await record_start(client, participation.election, lambda start: start or ClaimsStart(participation.member))
@@ -257,7 +256,7 @@ async def _run_until_first_completes(*calls: Coroutine[Any, Any, Any]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _acquire_name_lock(participation: Participation, name: "AsyncDistributedLock") -> None:
+async def _acquire_name_lock(participation: Participation, name: AsyncDistributedLock) -> None:
     """Return when this session has the name.
 
     The holder may be the agent of another scheduler.  Or it is an earlier agent that is stopping, or that was killed and whose
@@ -272,13 +271,13 @@ async def _acquire_name_lock(participation: Participation, name: "AsyncDistribut
     await name.acquire()
 
 
-async def _release_name_lock(name: "AsyncDistributedLock") -> None:
+async def _release_name_lock(name: AsyncDistributedLock) -> None:
     """Release the name if this agent has it.  After an unknown outcome, the client keeps sending the release."""
     with contextlib.suppress(NotHolder, LostError, OutcomeUnknown):
         await name.release()
 
 
-async def _wait_resigned(participation: Participation, client: "AsyncClient", election: "AsyncDistributedLeaderElection") -> None:
+async def _wait_resigned(participation: Participation, client: AsyncClient, election: AsyncDistributedLeaderElection) -> None:
     """Return when the cluster has no candidate in this session.
 
     That `resign` has returned is no proof: after an unknown outcome or a cancellation, the next call returns at once.
@@ -294,7 +293,7 @@ async def _wait_resigned(participation: Participation, client: "AsyncClient", el
         await asyncio.sleep(_RETRY_DELAY_S)
 
 
-async def _retry_until_answered(participation: Participation, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+async def _retry_until_answered[T](participation: Participation, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Call until the cluster answers.  Raises `LostError`."""
     while True:
         try:

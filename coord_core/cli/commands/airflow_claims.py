@@ -93,7 +93,7 @@ def first(settings: Settings, election: str, member: str | None) -> None:
     def change(start: ClaimsStart | None) -> ClaimsStart | None:
         return replace(start or ClaimsStart(member), first=member) if member else start
 
-    async def record(client: "AsyncClient") -> ClaimsStart | None:
+    async def record(client: AsyncClient) -> ClaimsStart | None:
         handle = client.election(election)
         if member and member not in {each.owner.label for each in (await handle.leader(), *await handle.candidates()) if each}:
             settings.note(f"warning: no agent named {member} takes part in {election}; check both names")

@@ -61,7 +61,7 @@ def save(settings: Settings, source: Path | str | None, target: Path) -> None:
         settings.note(_describe_backup(row))
 
 
-def _save_backup(source: Path | str, target: Path) -> "Backup":
+def _save_backup(source: Path | str, target: Path) -> Backup:
     if isinstance(source, str):
         from coord_core.server.recovery.recovery_places import save_engine
 
@@ -124,7 +124,7 @@ def unwound_when_terminated() -> Iterator[None]:
             signal.signal(number, signal.SIG_DFL)
 
 
-def _backup_row(file: Path, about: "Backup") -> dict[str, Any]:
+def _backup_row(file: Path, about: Backup) -> dict[str, Any]:
     taken = datetime.fromtimestamp(about.taken_ms / 1000, UTC).isoformat(timespec="seconds")
     return {
         "file": str(file),

@@ -147,7 +147,7 @@ class _CommandHandler:
         return out.decode(errors="replace").removesuffix("\n")
 
 
-def _instance_row(instance: "BusInstance") -> dict[str, Any]:
+def _instance_row(instance: BusInstance) -> dict[str, Any]:
     return {"endpoint": instance.endpoint, "who": owner_text(instance.owner), "addresses": ", ".join(instance.consumers)}
 
 

@@ -70,7 +70,7 @@ def check(settings: Settings, /, config_file: Path | None, **flags: object) -> N
         settings.note("coord: the configuration has no faults")
 
 
-def warnings_of(loaded: "ServerConfig", config_file: Path | None) -> Iterator[str]:
+def warnings_of(loaded: ServerConfig, config_file: Path | None) -> Iterator[str]:
     """Yield warnings about risky settings in a valid configuration."""
     from coord_core.config import access_warnings, authority_warning, secret_warnings, strict_verification_error
 
@@ -103,7 +103,7 @@ def show(settings: Settings, /, origin: bool, config_file: Path | None, **flags:
         _show_table(settings, shown, ("SETTING", "VALUE", "FROM"))
 
 
-def _setting_values(loaded: "ServerConfig") -> Iterator[tuple[str, Any]]:
+def _setting_values(loaded: ServerConfig) -> Iterator[tuple[str, Any]]:
     """Yield every setting and its value, as a user writes it."""
     from coord_core.config import HIDDEN, OPTIONS
     from coord_core.config.load import value_of

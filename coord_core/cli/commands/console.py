@@ -97,7 +97,7 @@ def console(
     serve(app, ListenConfig(listen, tls, app.state.root_path), lambda url: click.echo(f"The console is at {url}"))
 
 
-def _secret_for_certificate(listen: str, *, has_hosts: bool) -> "OwnSecrets":
+def _secret_for_certificate(listen: str, *, has_hosts: bool) -> OwnSecrets:
     """Return the newest secret.  Raises `click.UsageError` if the console has none."""
     from coord_core.cli.own_node import own_secrets
 
@@ -112,8 +112,8 @@ def _secret_for_certificate(listen: str, *, has_hosts: bool) -> "OwnSecrets":
 
 
 def _make_ssl_context(
-    cert: Path | None, key: Path | None, own: "OwnSecrets | None", listen: str, hosts: tuple[str, ...]
-) -> "SSLContext | None":
+    cert: Path | None, key: Path | None, own: OwnSecrets | None, listen: str, hosts: tuple[str, ...]
+) -> SSLContext | None:
     from coord_core.cli.own_node import OwnHosts
     from coord_core.config.validation import host_of
     from coord_core.console import certificate

@@ -152,7 +152,7 @@ async def _run_command_as_leader(options: ElectOptions, child: Child, guard: Com
     return code
 
 
-async def _wait_until_elected(options: ElectOptions, client: "AsyncClient") -> tuple["AsyncCandidacy", int]:
+async def _wait_until_elected(options: ElectOptions, client: AsyncClient) -> tuple[AsyncCandidacy, int]:
     """Raises `CommandFailed` with 75 if this process was not elected in time."""
     from coord_core.client.resources.leadership import wait_until_elected
 
@@ -167,7 +167,7 @@ async def _wait_until_elected(options: ElectOptions, client: "AsyncClient") -> t
         raise CommandFailed(Exit.NOT_ACQUIRED, f"{options.path} is led by {_leader_name(await election.leader())}") from None
 
 
-async def _resign(options: ElectOptions, client: "AsyncClient", candidacy: "AsyncCandidacy") -> None:
+async def _resign(options: ElectOptions, client: AsyncClient, candidacy: AsyncCandidacy) -> None:
     try:
         async with asyncio.timeout(RESIGN_SECONDS_MAX):
             await candidacy.resign()
@@ -204,14 +204,14 @@ async def _watch_leader(options: ElectOptions) -> int:
     return Exit.OK
 
 
-def _print_leader(options: ElectOptions, leader: "Candidate | None") -> None:
+def _print_leader(options: ElectOptions, leader: Candidate | None) -> None:
     if options.settings.output in ("json", "jsonl"):
         write_json({"election": options.path, "leader": None if leader is None else leader_document(leader)})
     else:
         write_line("nobody" if leader is None else f"{owner_text(leader.owner)}, epoch {leader.epoch}")
 
 
-def leader_document(leader: "Candidate") -> dict[str, object]:
+def leader_document(leader: Candidate) -> dict[str, object]:
     """Return a candidate for JSON output."""
     owner = leader.owner
     return {
@@ -225,5 +225,5 @@ def leader_document(leader: "Candidate") -> dict[str, object]:
     }
 
 
-def _leader_name(leader: "Candidate | None") -> str:
+def _leader_name(leader: Candidate | None) -> str:
     return "nobody" if leader is None else owner_in_sentence(leader.owner)

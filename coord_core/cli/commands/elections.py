@@ -105,7 +105,7 @@ def transfer(settings: Settings, name: str, to: int, force: bool) -> None:
     asyncio.run(_transfer_leadership(settings, name, to, force=force))
 
 
-def _election_row(row: "ListedLock", name: str) -> dict[str, Any]:
+def _election_row(row: ListedLock, name: str) -> dict[str, Any]:
     leader = row.holder
     assert leader is not None, "every election has a leader"
     return {
@@ -120,7 +120,7 @@ def _election_row(row: "ListedLock", name: str) -> dict[str, Any]:
     }
 
 
-async def _fetch_candidates(settings: Settings, path: str, limit: int) -> "tuple[Candidate | None, list[Candidate]]":
+async def _fetch_candidates(settings: Settings, path: str, limit: int) -> tuple[Candidate | None, list[Candidate]]:
     async with client_of(settings) as client:
         election = client.election(path)
         return await election.leader(), list(await election.candidates(limit))
@@ -141,7 +141,7 @@ async def _transfer_leadership(settings: Settings, path: str, to: int, *, force:
             settings.note(f"{owner_in_sentence(led.owner)} leads {path}, epoch {led.epoch}")
 
 
-def _candidate_rows(leader: "Candidate", waiting: "list[Candidate]") -> list[dict[str, Any]]:
+def _candidate_rows(leader: Candidate, waiting: list[Candidate]) -> list[dict[str, Any]]:
     return [
         {
             "part": "candidate" if candidate is not leader else "leader" if leader.candidate else "stopping",

@@ -223,7 +223,7 @@ async def _run_as_member(joining: JoinOptions, child: Child | None = None, guard
         return await run_under_lease(lease, child, environment, signals, joining.linger)
 
 
-async def _join_and_announce(joining: JoinOptions, client: "AsyncClient") -> "AsyncJoinedMember":
+async def _join_and_announce(joining: JoinOptions, client: AsyncClient) -> AsyncJoinedMember:
     member = await client.group(joining.path, label=joining.label).join(joining.metadata, joining.announce, rejoin=joining.rejoin)
     joining.settings.note(f"coord: joined {joining.path} as member {member.member}")
     for missing in member.unacknowledged:
@@ -232,7 +232,7 @@ async def _join_and_announce(joining: JoinOptions, client: "AsyncClient") -> "As
     return member
 
 
-async def _report_until_gone(joining: JoinOptions, client: "AsyncClient", member: "AsyncJoinedMember") -> None:
+async def _report_until_gone(joining: JoinOptions, client: AsyncClient, member: AsyncJoinedMember) -> None:
     """Print a line when a member with `rejoin=True` is out of its group, and when it is back."""
     gone = asyncio.create_task(member.wait_gone())
     reported: int | None = member.member
@@ -251,7 +251,7 @@ async def _report_until_gone(joining: JoinOptions, client: "AsyncClient", member
             joining.settings.note(f"coord: joined {joining.path} again as member {number}")
 
 
-async def _fetch_members(settings: Settings, path: str) -> "list[GroupMember]":
+async def _fetch_members(settings: Settings, path: str) -> list[GroupMember]:
     async with client_of(settings) as client:
         return list(await client.group(path).members())
 
@@ -272,7 +272,7 @@ async def _watch_members(settings: Settings, path: str) -> int:
     return Exit.OK
 
 
-def _member_row(member: "GroupMember") -> dict[str, Any]:
+def _member_row(member: GroupMember) -> dict[str, Any]:
     owner = member.owner
     return {
         "member": member.member,

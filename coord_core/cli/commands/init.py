@@ -56,7 +56,7 @@ def init(settings: Settings, nodes: tuple[str, ...]) -> None:
     settings.note("coord: give COORD_SECRET only to the nodes (`coord install` or `coord server`), and COORD_URL to the programs")
 
 
-def _complete_url(settings: Settings, addresses: tuple[str, ...]) -> "ClientUrl":
+def _complete_url(settings: Settings, addresses: tuple[str, ...]) -> ClientUrl:
     """Return the nodes and the namespace of the new URL.  After a change of the secret, programs must take the same locks."""
     from coord_core.cli.own_node import own_config_file
     from coord_core.cli.target import target_of, with_all_nodes

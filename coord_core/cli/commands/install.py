@@ -122,7 +122,7 @@ def _check_machine() -> None:
         raise CommandFailed(Exit.FAILED, "only root can install a service: use sudo, or run `coord server` with these options")
 
 
-def _read_installed_config(file: Path) -> "ServerConfig":
+def _read_installed_config(file: Path) -> ServerConfig:
     """Return the settings of a file, as the service will see them: without this environment."""
     from coord_core.config import file_errors, read_settings
     from coord_core.config.validation import refuse
@@ -134,7 +134,7 @@ def _read_installed_config(file: Path) -> "ServerConfig":
     return config
 
 
-def _given_paths(config: "ServerConfig", origins: Mapping[str, str]) -> dict[str, str]:
+def _given_paths(config: ServerConfig, origins: Mapping[str, str]) -> dict[str, str]:
     from coord_core.config.load import DEFAULT, OPTIONS, value_of
     from coord_core.config.values import parse_path
 
@@ -142,7 +142,7 @@ def _given_paths(config: "ServerConfig", origins: Mapping[str, str]) -> dict[str
     return {key: path for key in keys if (path := value_of(config, key))}
 
 
-def _check_environment(settings: Settings, config: "ServerConfig", file: Path) -> None:
+def _check_environment(settings: Settings, config: ServerConfig, file: Path) -> None:
     """The service does not get this environment, so the file must have the same settings."""
     from coord_core.cli.own_node import node_environment
     from coord_core.config.load import read_settings, value_of
@@ -168,7 +168,7 @@ def _check_environment(settings: Settings, config: "ServerConfig", file: Path) -
         raise CommandFailed(Exit.CONFLICT, f"the service reads only {file}, and would ignore {', '.join(ignored)}: {advice}")
 
 
-def _check_token_file(settings: Settings, config: "ServerConfig") -> None:
+def _check_token_file(settings: Settings, config: ServerConfig) -> None:
     """`coord server` takes the global --token-file and its variable as a setting, so say that this command does not."""
     if not settings.token_file or config.token_file == Path(os.path.abspath(settings.token_file)):
         return
@@ -178,7 +178,7 @@ def _check_token_file(settings: Settings, config: "ServerConfig") -> None:
     settings.note(f"coord: {what}")
 
 
-def _check_stdin(settings: Settings, config: "ServerConfig") -> None:
+def _check_stdin(settings: Settings, config: ServerConfig) -> None:
     """Raise an error if stdin starts with something like a secret that the node does not have."""
     from coord_core.config.text_files import without_comments
 
@@ -216,7 +216,7 @@ def _peek_stdin() -> str | None:
     return ""
 
 
-def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], str]) -> "tuple[ServerConfig, dict[Path, str]]":
+def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], str]) -> tuple[ServerConfig, dict[Path, str]]:
     """Return the settings of the flags and the environment, and the files that the service needs for them."""
     from coord_core.cli.own_node import node_environment
     from coord_core.config import OPTIONS, file_errors, read_settings
@@ -266,7 +266,7 @@ def _read_or_prompt_secret(*, asks_again: bool) -> str:
     )
 
 
-def _write_config_files(config: "ServerConfig", files: Mapping[Path, str]) -> None:
+def _write_config_files(config: ServerConfig, files: Mapping[Path, str]) -> None:
     from coord_core.cli.files import write
     from coord_core.config.own_address import DATA_DIR
 
@@ -291,7 +291,7 @@ def _write_config_files(config: "ServerConfig", files: Mapping[Path, str]) -> No
         file.chmod(0o600 if file.name in _SECRET_FILES else 0o644)
 
 
-def _restart_service(settings: Settings, config: "ServerConfig") -> None:
+def _restart_service(settings: Settings, config: ServerConfig) -> None:
     """Restart the service, and print the node's warnings: with a wrong secret or database, it retries, and systemd
     shows nothing.
     """
@@ -313,7 +313,7 @@ def _restart_service(settings: Settings, config: "ServerConfig") -> None:
         raise _not_working(f"it has not started ({_service_state()[1] or 'it has ended at once'})")
 
 
-def _check_node(settings: Settings, config: "ServerConfig") -> str:
+def _check_node(settings: Settings, config: ServerConfig) -> str:
     """Ask the started node and the others.  Raise an error if it cannot work; return why it may not serve programs yet."""
     from coord_core.cli.own_node import url_from_files, with_secret
     from coord_core.cli.target import ask_addresses
@@ -350,7 +350,7 @@ def _check_node(settings: Settings, config: "ServerConfig") -> str:
     return "" if status and status.leader else f"it serves no programs yet, and waits for the other nodes ({doing})"
 
 
-def _is_refusal(report: "NodeReport") -> bool:
+def _is_refusal(report: NodeReport) -> bool:
     return report.error is not None and (isinstance(report.error, AuthenticationFailed) or "certificate" in report.error.details)
 
 

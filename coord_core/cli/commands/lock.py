@@ -13,7 +13,7 @@ import signal
 import sys
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import click
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from coord_core.protocol.locks import LockParty
     from coord_core.protocol.semaphores import SemaphoreParty
 
-    Handle: TypeAlias = AsyncDistributedLock | AsyncDistributedSemaphore
+    type Handle = AsyncDistributedLock | AsyncDistributedSemaphore
 
 #: After this time, `coord lock` prints what it waits for.
 SILENT_WAIT_SECONDS = 1.0
@@ -211,10 +211,10 @@ async def _run_under_lock(options: LockOptions, child: Child, guard: CommandGuar
 async def _run_once_per_period(
     options: LockOptions,
     period: float,
-    client: "AsyncClient",
+    client: AsyncClient,
     label: str,
     signals: Signals,
-    run_command: "Callable[[AsyncGrant], Awaitable[int]]",
+    run_command: Callable[[AsyncGrant], Awaitable[int]],
 ) -> int:
     """Run the command unless it is done.  If all is well, it prints only to a terminal, because cron mails any output."""
     from coord_core.client.resources.attempt import late_skips
@@ -256,12 +256,12 @@ def _note_for_person(options: LockOptions, line: str) -> None:
 
 async def _run_command(
     options: LockOptions,
-    client: "AsyncClient",
+    client: AsyncClient,
     environment: dict[str, str],
     child: Child,
     guard: CommandGuard,
     signals: Signals,
-    grant: "AsyncGrant",
+    grant: AsyncGrant,
 ) -> int:
     environment = {"COORD_LOCK_NAME": options.path, "COORD_FENCING_TOKEN": str(grant.token), **environment}
     loss = f"the lease of {options.path} could not be renewed in time"
@@ -275,7 +275,7 @@ async def _run_command(
     return await run_under_lease(lease, child, environment, signals, options.linger)
 
 
-def _make_lock_or_semaphore(options: LockOptions, client: "AsyncClient", label: str) -> "Handle":
+def _make_lock_or_semaphore(options: LockOptions, client: AsyncClient, label: str) -> Handle:
     if options.permits is None:
         return client.lock(options.path, label=label, order=options.order)
     return client.semaphore(options.path, options.permits, label=label, order=options.order)
@@ -284,7 +284,7 @@ def _make_lock_or_semaphore(options: LockOptions, client: "AsyncClient", label: 
 # --- waiting for the lock --------------------------------------------------------------------------------------------------------
 
 
-async def _connect_and_acquire(options: LockOptions, client: "AsyncClient", handle: "Handle") -> "AsyncGrant":
+async def _connect_and_acquire(options: LockOptions, client: AsyncClient, handle: Handle) -> AsyncGrant:
     """Raises `CommandFailed`: 75 if another process holds the lock; 3 if no node leads or the connection was lost."""
     clock = asyncio.get_running_loop().time
     began = clock()
@@ -307,7 +307,7 @@ async def _connect_and_acquire(options: LockOptions, client: "AsyncClient", hand
     return grant
 
 
-async def _find_leader(options: LockOptions, client: "AsyncClient") -> None:
+async def _find_leader(options: LockOptions, client: AsyncClient) -> None:
     """Open the session.  Raises `CommandFailed` with 3 if no node leads within the time to wait."""
     seconds = None if options.wait is None else max(options.wait, FIND_SECONDS_MIN) if options.wait else FIND_SECONDS_NO_WAIT
     if seconds is None and options.once_per is not None:  # do not wait forever: cron reports errors only at exit
@@ -324,7 +324,7 @@ async def _find_leader(options: LockOptions, client: "AsyncClient") -> None:
         survey.cancel()
 
 
-async def _diagnose_cluster(options: LockOptions, client: "AsyncClient") -> str:
+async def _diagnose_cluster(options: LockOptions, client: AsyncClient) -> str:
     """Return why nobody can get a lock, or why the leader opens no session."""
     from coord_core.cli.commands.status import unreachable_nodes
     from coord_core.cli.target import default_hint
@@ -347,7 +347,7 @@ async def _diagnose_cluster(options: LockOptions, client: "AsyncClient") -> str:
             return f"{leader.node} has no room for more clients: close some, or raise limits.client_connections_max"
 
 
-async def _explain_missing_leader(options: LockOptions, survey: "asyncio.Task[str]", seconds: float | None) -> None:
+async def _explain_missing_leader(options: LockOptions, survey: asyncio.Task[str], seconds: float | None) -> None:
     if options.once_per is not None or (seconds is not None and seconds <= FIND_SECONDS_NO_WAIT):
         return  # the wait has a timeout, and its error message gives the reason
     await asyncio.sleep(SILENT_WAIT_SECONDS)
@@ -356,13 +356,13 @@ async def _explain_missing_leader(options: LockOptions, survey: "asyncio.Task[st
         options.settings.note(f"coord: waiting for {options.path}: {why}{limit}")
 
 
-async def _show_holder(options: LockOptions, client: "AsyncClient") -> None:
+async def _show_holder(options: LockOptions, client: AsyncClient) -> None:
     await asyncio.sleep(SILENT_WAIT_SECONDS)
     with contextlib.suppress(CoordError):
         options.settings.note(f"coord: waiting for {options.path}, {await _describe_holder(options, client)}")
 
 
-async def _describe_holder(options: LockOptions, client: "AsyncClient") -> str:
+async def _describe_holder(options: LockOptions, client: AsyncClient) -> str:
     """Return, for example, `held by nightly report (pid 4711 on h1), token 16, taken 12 s ago; 3 ahead in the queue`."""
     try:
         if options.permits is not None:
@@ -379,7 +379,7 @@ async def _describe_holder(options: LockOptions, client: "AsyncClient") -> str:
     return f"{held}; {_describe_queue(client, state.waiters, state.waiters_total)}"
 
 
-async def _describe_permit_holders(options: LockOptions, client: "AsyncClient", permits: int) -> str:
+async def _describe_permit_holders(options: LockOptions, client: AsyncClient, permits: int) -> str:
     state = await client.semaphore(options.path, permits).state(1, 100)
     taken = f"fully used: {state.taken} of {state.limit} permits are taken"
     return (
@@ -389,7 +389,7 @@ async def _describe_permit_holders(options: LockOptions, client: "AsyncClient", 
     )
 
 
-def _describe_queue(client: "AsyncClient", waiters: "Sequence[LockParty | SemaphoreParty]", total: int) -> str:
+def _describe_queue(client: AsyncClient, waiters: Sequence[LockParty | SemaphoreParty], total: int) -> str:
     """Describe how many waiters are ahead of this command.  It is not in the queue itself if it does not wait."""
     own = (place for place, waiter in enumerate(waiters) if waiter.session == client.session.session_id)
     place = next(own, None)
@@ -401,7 +401,7 @@ def _describe_queue(client: "AsyncClient", waiters: "Sequence[LockParty | Semaph
 # --- while the command runs, and after it ----------------------------------------------------------------------------------------
 
 
-async def _release(options: LockOptions, client: "AsyncClient", handle: "Handle") -> None:
+async def _release(options: LockOptions, client: AsyncClient, handle: Handle) -> None:
     """Release the lock now; if that fails, it is released with the end of the session."""
     try:
         async with asyncio.timeout(RELEASE_SECONDS_MAX):

@@ -69,10 +69,10 @@ def ls(settings: Settings, prefix: str, contended: bool, limit: int | None, curs
     }
     printer = RowPrinter(settings, "locks", columns)
 
-    def fetch(rows: int, after: "ListCursor | None") -> Any:
+    def fetch(rows: int, after: ListCursor | None) -> Any:
         return client.list_locks(prefix, limit=rows, after=after, contended=contended)
 
-    def show(rows: "Sequence[ListedLock]") -> None:
+    def show(rows: Sequence[ListedLock]) -> None:
         printer.page([_lock_row(row, namespace) for row in rows])
 
     after = None if cursor is None else _parse_cursor(cursor, namespace, contended=contended)
@@ -134,7 +134,7 @@ def why(settings: Settings, name: str) -> None:
 
     client = client_of(settings)
 
-    async def fetch_details() -> "tuple[tuple[AnyLockState, int | None], str | None, float]":
+    async def fetch_details() -> tuple[tuple[AnyLockState, int | None], str | None, float]:
         return await _fetch_lock_state(client, name, 1), await _last_success(client, name), await fetch_pause_left_s(client, name)
 
     (state, left_ms), done, paused_s = run(client, fetch_details())
@@ -212,7 +212,7 @@ def break_lock(settings: Settings, name: str, token: int, reason: str, wait: boo
 # --- requests to the cluster ------------------------------------------------------------------------------------------------------
 
 
-def _namespace_hint(client: "AsyncClient", path: str) -> str:
+def _namespace_hint(client: AsyncClient, path: str) -> str:
     """Return a hint on namespaces: a lock that seems free may be held in another one."""
     full = client._core.full_path(path)
     if full == path:
@@ -220,19 +220,19 @@ def _namespace_hint(client: "AsyncClient", path: str) -> str:
     return f"Its full path is {full}; use -n NAMESPACE to look in another namespace."
 
 
-async def _fetch_lock_state(client: "AsyncClient", path: str, named: int) -> "tuple[AnyLockState, int | None]":
+async def _fetch_lock_state(client: AsyncClient, path: str, named: int) -> tuple[AnyLockState, int | None]:
     from coord_core.client.any_lock import fetch_any_lock_state
 
     return await fetch_any_lock_state(client, path, named)
 
 
-def _once_per_marker_value(client: "AsyncClient", path: str) -> "AsyncDistributedValue":
+def _once_per_marker_value(client: AsyncClient, path: str) -> AsyncDistributedValue:
     from coord_core.client.resources.attempt import DONE_SUFFIX
 
     return client.value(path + DONE_SUFFIX)
 
 
-async def _last_success(client: "AsyncClient", path: str) -> str | None:
+async def _last_success(client: AsyncClient, path: str) -> str | None:
     """Return what the last run of `once_per` has recorded; None if the work is due."""
     try:
         mark = await _once_per_marker_value(client, path).get()
@@ -241,7 +241,7 @@ async def _last_success(client: "AsyncClient", path: str) -> str | None:
     return None if mark is None else mark.value.decode(errors="replace")
 
 
-async def _break_lock(client: "AsyncClient", path: str, token: int, reason: str, *, wait: bool) -> "LockBroken":
+async def _break_lock(client: AsyncClient, path: str, token: int, reason: str, *, wait: bool) -> LockBroken:
     lock = client.lock(path)
     try:
         return await lock.break_(token, reason, wait=wait)
@@ -257,7 +257,7 @@ async def _break_lock(client: "AsyncClient", path: str, token: int, reason: str,
         raise CommandFailed(Exit.CONFLICT, message) from None
 
 
-def _parse_cursor(text: str, namespace: str, *, contended: bool) -> "ListCursor":
+def _parse_cursor(text: str, namespace: str, *, contended: bool) -> ListCursor:
     from coord_core.protocol.locks import BY_NAME, CONTENDED, ListCursor
 
     parts = re.fullmatch(r"(\d*)(/.*)?", text, re.DOTALL)
@@ -268,7 +268,7 @@ def _parse_cursor(text: str, namespace: str, *, contended: bool) -> "ListCursor"
     return ListCursor(CONTENDED if contended else BY_NAME, f"{namespace}{text}")
 
 
-def _cursor_text(cursor: "ListCursor", namespace: str) -> str:
+def _cursor_text(cursor: ListCursor, namespace: str) -> str:
     return cursor.after.removeprefix(namespace) if cursor.shard < 0 else f"{cursor.shard}{cursor.after}"
 
 
@@ -283,7 +283,7 @@ def _holder_or_waiter_role(part: str, party: dict[str, Any]) -> str:
     return role if part == "holder" else f"waiting {role}"
 
 
-def _lock_row(row: "ListedLock", namespace: str) -> dict[str, Any]:
+def _lock_row(row: ListedLock, namespace: str) -> dict[str, Any]:
     return {
         "name": row.path.removeprefix(namespace),
         "kind": row.kind,
@@ -295,7 +295,7 @@ def _lock_row(row: "ListedLock", namespace: str) -> dict[str, Any]:
     }
 
 
-def _lock_as_json(path: str, state: "AnyLockState") -> dict[str, Any]:
+def _lock_as_json(path: str, state: AnyLockState) -> dict[str, Any]:
     found: Any = state
     document: dict[str, Any] = {"name": path, "kind": kind_of(state)}
     if document["kind"] == "lock":
@@ -321,7 +321,7 @@ def _lock_as_json(path: str, state: "AnyLockState") -> dict[str, Any]:
     }
 
 
-def _holder_or_waiter_as_json(party: "AnyParty") -> dict[str, Any]:
+def _holder_or_waiter_as_json(party: AnyParty) -> dict[str, Any]:
     owner = party.owner
     how = {"writes": party.writes} if hasattr(party, "writes") else {"permits": getattr(party, "permits", 1)}
     return {
@@ -347,7 +347,7 @@ def _format_order(order: float) -> str:
     return f"{number} ({moment:%Y-%m-%d})" if order % 86_400 == 0 else f"{number} ({moment:%Y-%m-%d %H:%M} UTC)"
 
 
-def _lock_closure_as_json(closed: "LockClosure | None") -> dict[str, Any] | None:
+def _lock_closure_as_json(closed: LockClosure | None) -> dict[str, Any] | None:
     if closed is None:
         return None
     return {
@@ -358,7 +358,7 @@ def _lock_closure_as_json(closed: "LockClosure | None") -> dict[str, Any] | None
     }
 
 
-def _last_holder_as_json(last: "LastHolder | None") -> dict[str, Any] | None:
+def _last_holder_as_json(last: LastHolder | None) -> dict[str, Any] | None:
     if last is None:
         return None
     return {

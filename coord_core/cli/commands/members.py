@@ -139,20 +139,20 @@ _APPROVALS_TIMEOUT_S = 2.0
 # --- requests to the cluster ------------------------------------------------------------------------------------------------------
 
 
-def _root_namespace_client(settings: Settings) -> "AsyncClient":
+def _root_namespace_client(settings: Settings) -> AsyncClient:
     from coord_core.cli.client import client_of
 
     # Cluster membership is global, so ignore the namespace.
     return client_of(replace(settings, namespace="/"))
 
 
-async def _fetch_members_and_approvals(settings: Settings) -> "tuple[ClusterReport, list[Approval]]":
+async def _fetch_members_and_approvals(settings: Settings) -> tuple[ClusterReport, list[Approval]]:
     async with _root_namespace_client(settings) as client:
         report = await _fetch_report(client, settings)
         return report, await _fetch_open_approvals(client, report)
 
 
-async def _fetch_open_approvals(client: "AsyncClient", report: "ClusterReport") -> "list[Approval]":
+async def _fetch_open_approvals(client: AsyncClient, report: ClusterReport) -> list[Approval]:
     """Return the approved nodes that have not joined yet; none if the cluster does not answer, or this client may not know."""
     if report.leader is not None:
         with suppress(CoordError, TimeoutError):
@@ -161,7 +161,7 @@ async def _fetch_open_approvals(client: "AsyncClient", report: "ClusterReport") 
     return []
 
 
-async def _approve_node(settings: Settings, name: str, duration_s: float) -> "tuple[Approval, bool]":
+async def _approve_node(settings: Settings, name: str, duration_s: float) -> tuple[Approval, bool]:
     """Also return whether the cluster has a member with this name."""
     from coord_core.config import NAME
 
@@ -172,13 +172,13 @@ async def _approve_node(settings: Settings, name: str, duration_s: float) -> "tu
         return await Approvals(client, members).add(name, duration_s), any(member.name == name for member in members)
 
 
-async def _fetch_report(client: "AsyncClient", settings: Settings) -> "ClusterReport":
+async def _fetch_report(client: AsyncClient, settings: Settings) -> ClusterReport:
     report = await client.status(settings.timeout)
     raise_if_unreachable(settings, report.nodes)
     return report
 
 
-async def _fetch_raft_cluster_report(client: "AsyncClient", settings: Settings) -> "ClusterReport":
+async def _fetch_raft_cluster_report(client: AsyncClient, settings: Settings) -> ClusterReport:
     """Return the report of a cluster whose members can be changed.  Nodes that stand by for a database are not members."""
     report = await _fetch_report(client, settings)
     if engine := next((status.engine for status in report.answered if status.engine), ""):
@@ -227,11 +227,11 @@ async def _transfer_leadership(settings: Settings, name: str | None) -> str:
     return to or "another node"
 
 
-async def _send_admin_request(client: "AsyncClient", settings: Settings, request: "Administration") -> None:
+async def _send_admin_request(client: AsyncClient, settings: Settings, request: Administration) -> None:
     await client.administer(request, settings.timeout)
 
 
-def _find_node_id(report: "ClusterReport", name: str) -> Any:
+def _find_node_id(report: ClusterReport, name: str) -> Any:
     for member in report.members:
         if member.name == name:
             return member.node_id
@@ -239,7 +239,7 @@ def _find_node_id(report: "ClusterReport", name: str) -> Any:
     raise CommandFailed(Exit.NOT_FOUND, f"this cluster has no node {name!r}; its nodes are {names}")
 
 
-def _best_follower(report: "ClusterReport") -> str | None:
+def _best_follower(report: ClusterReport) -> str | None:
     """Return the follower with the most complete log.  It is chosen here, so that a repeated request means the same node."""
     leader = report.leader
     if leader is None:
@@ -255,11 +255,11 @@ def _best_follower(report: "ClusterReport") -> str | None:
 _COLUMNS = ("name", "id", "part", "role", "lag", "address", "peer_address")
 
 
-def _format_expiry(approval: "Approval") -> str:
+def _format_expiry(approval: Approval) -> str:
     return f"{datetime.fromtimestamp(approval.ends, UTC):%Y-%m-%d %H:%M} UTC"
 
 
-def _member_rows(report: "ClusterReport") -> list[dict[str, Any]]:
+def _member_rows(report: ClusterReport) -> list[dict[str, Any]]:
     said = {status.node: status for status in report.answered}
     foreign = {node.address for node in report.foreign}
     newest = max(said.values(), key=lambda status: status.applied_index)
@@ -306,7 +306,7 @@ class _ApprovalEntry:
 class Approvals:
     """Approvals of new nodes.  `access.approvals` says what they are."""
 
-    def __init__(self, client: "AsyncClient", members: "Iterable[Member]") -> None:
+    def __init__(self, client: AsyncClient, members: Iterable[Member]) -> None:
         """`client`: without a namespace."""
         self._root_namespace_client = client
         self._ids: Mapping[str, int] = {member.name: member.node_id for member in members}

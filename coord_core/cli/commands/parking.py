@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 
 #: Page size: the maximum number of keys or parked messages that one request fetches.
 ROWS = 1_000
-
-_T = TypeVar("_T")
 
 
 @click.group(
@@ -55,7 +53,7 @@ def ls(settings: Settings, prefix: str, limit: int | None) -> None:
     print_resources(settings, "lots", ("parking",), _parked_queue_row, columns, prefix=prefix, limit=limit)
 
 
-def _parked_queue_row(row: "ListedLock", name: str) -> dict[str, Any]:
+def _parked_queue_row(row: ListedLock, name: str) -> dict[str, Any]:
     consumer = None if row.holder is None else owner_text(row.holder.owner)
     return {"name": name, "pieces": row.taken, "waiting": row.waiters_total, "consumer": consumer}
 
@@ -76,7 +74,7 @@ def show(settings: Settings, lot: str, key: str | None, limit: int | None) -> No
         return
     client = client_of(settings)
 
-    async def fetch() -> "tuple[tuple[ParkingStatus, list[ParkedKeyStatus]] | None, dict[str, float]]":
+    async def fetch() -> tuple[tuple[ParkingStatus, list[ParkedKeyStatus]] | None, dict[str, float]]:
         found = await _fetch_keys(client.parking(lot), limit)
         return found, await _fetch_pauses(client, found[1] if found else [])
 
@@ -106,20 +104,20 @@ def _why(row: Any) -> str | None:
     return WAIT_REASONS.get(row["reason"], row["reason"]) if "reason" in row else None
 
 
-async def _fetch_pauses(client: "AsyncClient", keys: "list[ParkedKeyStatus]") -> dict[str, float]:
+async def _fetch_pauses(client: AsyncClient, keys: list[ParkedKeyStatus]) -> dict[str, float]:
     from coord_core.client.any_lock import fetch_pause_left_s
 
     paths = {each.lock for each in keys if each.reason == "paused"}
     return {path: await fetch_pause_left_s(client, path.removeprefix(client.namespace)) for path in paths}
 
 
-async def _for_key(
-    client: "AsyncClient",
+async def _for_key[T](
+    client: AsyncClient,
     lot: str,
     key: str,
-    act: "Callable[[AsyncParkingLot, str], Awaitable[_T]]",
-    is_found: Callable[[_T], object],
-) -> list[_T]:
+    act: Callable[[AsyncParkingLot, str], Awaitable[T]],
+    is_found: Callable[[T], object],
+) -> list[T]:
     """Act on a key, or else on the queues of jobs that belong to the lock with this path.  Return the results that found something.
 
     The key of such a queue is a path, a space and a digest.
@@ -133,7 +131,7 @@ async def _for_key(
     return list(filter(is_found, [await act(parking, each) for each in keys]))
 
 
-async def _fetch_keys(lot: "AsyncParkingLot", limit: int | None) -> "tuple[ParkingStatus, list[ParkedKeyStatus]] | None":
+async def _fetch_keys(lot: AsyncParkingLot, limit: int | None) -> tuple[ParkingStatus, list[ParkedKeyStatus]] | None:
     """Return the state of the lot, and its keys up to `limit`; None if there is nothing in it."""
     status = await lot.info(min(limit or ROWS, ROWS))
     if status is None:

@@ -140,7 +140,7 @@ def server(settings: Settings, /, config_file: Path | None, **flags: object) -> 
         raise CommandFailed(Exit.NOT_ACQUIRED, f"{error.message}.  {advice}") from error
 
 
-def _serve(config: "ServerConfig") -> None:
+def _serve(config: ServerConfig) -> None:
     from coord_core.server.process import serve
 
     if not config.audit_topic:

@@ -204,7 +204,7 @@ def _poll_status(settings: Settings) -> tuple[ClusterReport, Verdict]:
     return report, judge(report)
 
 
-def _make_status_table(report: Mapping[str, Any], out: "Console") -> "Table":
+def _make_status_table(report: Mapping[str, Any], out: Console) -> Table:
     numbers = ("TERM", "COMMIT", "APPLIED", "SESSIONS", "DISK", "UP")
     return table(out, ("NODE", "ADDRESS", "ROLE", *numbers), map(_node_row_cells, report["nodes"]), right=numbers)
 

@@ -121,7 +121,7 @@ def client(settings: Settings, name: str, hosts: tuple[str, ...], renew: bool, d
     )
 
 
-def _authority(directory: Path) -> "Authority":
+def _authority(directory: Path) -> Authority:
     from coord_core.cli.authority import Authority
 
     return Authority(directory)

@@ -1,6 +1,7 @@
 """`coord tokens`: edits the access file, which has a token, a role and namespaces for each program."""
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -22,7 +23,7 @@ from coord_core.cli.new_token import (
     row_of,
     url_of_programs,
 )
-from coord_core.cli.settings import F, Settings, output_option, pass_settings
+from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.errors import CoordError
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ class _TokenName(click.ParamType[str]):
 
     name = "name"
 
-    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
 
         from coord_core.config.access import read_access_file
@@ -54,7 +55,7 @@ class _TokenName(click.ParamType[str]):
         return [CompletionItem(each.rights.name) for each in entries if each.rights.name.startswith(incomplete)]
 
 
-def _add_file_options(command: F) -> F:
+def _add_file_options[F: Callable[..., Any]](command: F) -> F:
     command = click.option(
         "--config",
         "config_file",
@@ -208,7 +209,7 @@ def revoke(settings: Settings, name: str, old: bool, file: Path | None, config_f
     _check_not_stored(settings, entry, old=old)
 
 
-def _cluster_with_secret(settings: Settings) -> "ClientUrl | None":
+def _cluster_with_secret(settings: Settings) -> ClientUrl | None:
     """Return the URL of the cluster if it has all that a program must trust."""
     from coord_core.cli.target import target_of
     from coord_core.errors import InvalidUrl
@@ -220,7 +221,7 @@ def _cluster_with_secret(settings: Settings) -> "ClientUrl | None":
     return url_of_programs(settings, url) if url.trust else None
 
 
-def _with_new_token(old: "NamedToken | None", new: NewToken) -> "NamedToken":
+def _with_new_token(old: NamedToken | None, new: NewToken) -> NamedToken:
     from coord_core.config.access import NamedToken
 
     new.check_against(None if old is None else old.as_entry(), "coord tokens")
@@ -242,7 +243,7 @@ def _warn_of_missing_names(settings: Settings, path: Path, revoked: str = "") ->
                 settings.note(f"coord: warning: this node uses {installed}.  If you replace it with {path}, you revoke {missing}")
 
 
-def _stored_if_reachable(settings: Settings) -> "dict[str, AccessEntry]":
+def _stored_if_reachable(settings: Settings) -> dict[str, AccessEntry]:
     from coord_core.cli.commands.access import stored_in_cluster
 
     if settings.url or _installed_file():
@@ -251,14 +252,14 @@ def _stored_if_reachable(settings: Settings) -> "dict[str, AccessEntry]":
     return {}
 
 
-def _check_stays_expired(settings: Settings, entry: "AccessEntry") -> None:
+def _check_stays_expired(settings: Settings, entry: AccessEntry) -> None:
     """Raise `CommandFailed` if an expired access token would be valid again once it has left the file."""
     if has_expired(entry) and has_valid_copy(entry, _stored_if_reachable(settings)):
         problem = f"an expired token of {entry.name} would be valid again, because the cluster stores it with another expiry"
         raise CommandFailed(Exit.CONFLICT, f"{problem}: run `coord access revoke {entry.name}` first.  Nothing was changed")
 
 
-def _check_not_stored(settings: Settings, entry: "NamedToken", *, old: bool) -> None:
+def _check_not_stored(settings: Settings, entry: NamedToken, *, old: bool) -> None:
     name, stored = entry.rights.name, _stored_if_reachable(settings)
     if name in stored and len(stored[name].hashes) > old:
         advice = f"run `coord access revoke {name}{' --old' * old}`"

@@ -203,7 +203,7 @@ def lag(settings: Settings, name: str) -> None:
 @click.argument("group")
 @click.argument("to", type=TOPIC_POSITION)
 @pass_settings
-def seek(settings: Settings, name: str, group: str, to: "From") -> None:
+def seek(settings: Settings, name: str, group: str, to: From) -> None:
     """Set the position of the consumer group GROUP in the topic NAME.
 
     TO is an offset, `earliest`, `latest`, a time (2026-01-31T12:00) or an age (2h).  The group continues there.  A time or an
@@ -312,7 +312,7 @@ def publish(
 @click.option("--group", help="Read as the consumer of this group, and commit the printed messages.  Needs --follow.")
 @output_option
 @pass_settings
-def read(settings: Settings, name: str, from_: "From", limit: int | None, follow: bool, group: str | None) -> None:
+def read(settings: Settings, name: str, from_: From, limit: int | None, follow: bool, group: str | None) -> None:
     """Print the messages of the topic NAME.
 
     Each line has the offset, the time, the key and the message.  With `-o plain`, it has only the message, unchanged.
@@ -325,9 +325,9 @@ def read(settings: Settings, name: str, from_: "From", limit: int | None, follow
 
 async def _read_messages(
     settings: Settings,
-    client: "AsyncClient",
+    client: AsyncClient,
     path: str,
-    from_: "From",
+    from_: From,
     limit: int | None,
     *,
     follow: bool,
@@ -355,7 +355,7 @@ async def _read_messages(
         await subscription.aclose()
 
 
-def _print_messages(settings: Settings, messages: "list[TopicMessage]") -> None:
+def _print_messages(settings: Settings, messages: list[TopicMessage]) -> None:
     for message in messages:
         if settings.output in ("json", "jsonl"):
             write_json(_message_as_json(message))
@@ -368,7 +368,7 @@ def _print_messages(settings: Settings, messages: "list[TopicMessage]") -> None:
             write_plain([(message.offset, at, key, message.payload.decode(errors="replace"))])
 
 
-def _message_as_json(message: "TopicMessage") -> dict[str, Any]:
+def _message_as_json(message: TopicMessage) -> dict[str, Any]:
     return {
         "offset": message.offset,
         "revision": int(message.revision),
@@ -392,7 +392,7 @@ def _payload_as_json(payload: bytes) -> dict[str, str]:
 # --- requests to the cluster ------------------------------------------------------------------------------------------------------
 
 
-def _fetch_topic_status(settings: Settings, name: str) -> "TopicStatus":
+def _fetch_topic_status(settings: Settings, name: str) -> TopicStatus:
     client = client_of(settings)
     info = run(client, client.topic(name).info())
     if info is None:
@@ -400,7 +400,7 @@ def _fetch_topic_status(settings: Settings, name: str) -> "TopicStatus":
     return info
 
 
-def _group_rows(info: "TopicStatus") -> list[dict[str, Any]]:
+def _group_rows(info: TopicStatus) -> list[dict[str, Any]]:
     return [
         {
             "name": group.name,

@@ -144,7 +144,7 @@ class CommandGuard:
         if earlier:
             self._send_to_guard(_RECHECK_DEADLINE)
 
-    def follow(self, session: "SessionView") -> None:
+    def follow(self, session: SessionView) -> None:
         """Let the guard end this session if this process is killed."""
 
         def changed(*_: object) -> None:

@@ -36,7 +36,7 @@ class EndTimes:
     kill_after: float
 
     @classmethod
-    def of(cls, ttl: float, kill_after: float | None = None) -> "EndTimes":
+    def of(cls, ttl: float, kill_after: float | None = None) -> EndTimes:
         """`ttl`: as the cluster has granted it, which can be less than was asked for.  `kill_after`: None for the default."""
         kill_after = KILL_AFTER * ttl if kill_after is None else min(kill_after, KILL_AFTER_MAX * ttl)
         return cls(min(KILL_BEFORE * ttl, KILL_BEFORE_SECONDS_MAX), kill_after)

@@ -129,7 +129,7 @@ class Signals:
             raise CommandFailed(128 + came[0])
 
     @contextlib.contextmanager
-    def forwarding_to(self, receiver: "Callable[[int], None]", signals: Iterable[int] = FORWARDED) -> Iterator[None]:
+    def forwarding_to(self, receiver: Callable[[int], None], signals: Iterable[int] = FORWARDED) -> Iterator[None]:
         """Within this context, `receiver` gets the signals.  A process that is started in it does not inherit them as ignored."""
         for signum in signals:
             self._loop.add_signal_handler(signum, self._on_signal, signum)
@@ -137,7 +137,7 @@ class Signals:
             yield
 
     @contextlib.contextmanager
-    def _set_receiver(self, receiver: "Callable[[int], None]") -> Iterator[None]:
+    def _set_receiver(self, receiver: Callable[[int], None]) -> Iterator[None]:
         self._receiver = receiver
         try:
             yield
@@ -154,7 +154,7 @@ def _ignore_signal(signum: int) -> None:
     pass
 
 
-async def run_under_lease(lease: "CommandLease", child: Child, environment: dict[str, str], signals: Signals, linger: float) -> int:
+async def run_under_lease(lease: CommandLease, child: Child, environment: dict[str, str], signals: Signals, linger: float) -> int:
     """Run the command and return its exit code when its whole group has ended.  Raises `CommandFailed`: 76 if the lease was lost.
 
     `linger`: seconds for which the rest of the group may outlive the command.
@@ -184,7 +184,7 @@ class CommandLease:
 
     def __init__(
         self,
-        client: "AsyncClient",
+        client: AsyncClient,
         is_held: Callable[[], bool],
         loss: str,
         guard: CommandGuard,

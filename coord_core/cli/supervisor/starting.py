@@ -43,7 +43,7 @@ def command_line(words: Sequence[str]) -> list[str]:
     return ["/bin/sh", "--", file, *words[1:]]
 
 
-async def start_process(words: Sequence[str], environment: Mapping[str, str], **options: Any) -> "Process":
+async def start_process(words: Sequence[str], environment: Mapping[str, str], **options: Any) -> Process:
     """Start a command with the whole `environment`.  Raises what `not_started` returns."""
     import asyncio
 

@@ -9,7 +9,7 @@ import contextlib
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from types import TracebackType
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from coord_core.client.blocking import threads
 from coord_core.client.blocking.threads import LoopThread, Undo
@@ -22,8 +22,6 @@ from coord_core.system import forks
 
 #: Total time to close all clients at interpreter exit. Sessions that could not be closed expire by themselves.
 _EXIT_TIMEOUT_S = 1.0
-
-_T = TypeVar("_T")
 
 
 class Bridge:
@@ -58,12 +56,12 @@ class Bridge:
     def _make_successor(self) -> Self | None:
         return None if self._runner._closed or self._inner._core is self.core else type(self)(self._inner)
 
-    def run(
-        self, call: Callable[[], Coroutine[Any, Any, _T]], undo: Undo | None = None, *, finish: bool = False, wait: bool = True
-    ) -> _T:
+    def run[T](
+        self, call: Callable[[], Coroutine[Any, Any, T]], undo: Undo | None = None, *, finish: bool = False, wait: bool = True
+    ) -> T:
         """Run what `call` returns on the client's loop and wait for it; see `LoopThread.call`."""
         self.check_process()
-        result: _T = self._runner.thread().call(call, undo, finish=finish, wait=wait)
+        result: T = self._runner.thread().call(call, undo, finish=finish, wait=wait)
         return result
 
     def gather(self, calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:
@@ -82,7 +80,7 @@ class Bridge:
         with contextlib.suppress(SessionClosed):
             self.run(call, finish=True)
 
-    def acquire(self, call: Callable[[], Coroutine[Any, Any, Any]], undo: Undo, form: Callable[[Any], _T]) -> _T:
+    def acquire[T](self, call: Callable[[], Coroutine[Any, Any, Any]], undo: Undo, form: Callable[[Any], T]) -> T:
         """Return `form` of the result of `call`. If the caller is interrupted first, `undo` releases the result."""
         self.check_process()
         return self._runner.thread().call(call, undo, form, acquires=True)  # type: ignore[no-any-return] # a variable would be a moment more
@@ -98,10 +96,7 @@ class _HasPath(Protocol):
     path: str
 
 
-Inner = TypeVar("Inner", bound=_HasPath)
-
-
-class Blocking(Generic[Inner]):
+class Blocking[Inner: _HasPath]:
     """A blocking resource: it has no logic of its own, and each method runs the async method of the same name."""
 
     def __init__(self, client: Bridge, inner: Inner) -> None:
@@ -133,10 +128,7 @@ class _Closable(_HasPath, Protocol):
     ) -> None: ...
 
 
-Closable = TypeVar("Closable", bound=_Closable)
-
-
-class BlockingContext(Blocking[Closable]):
+class BlockingContext[Closable: _Closable](Blocking[Closable]):
     """A blocking resource that is closed at the end of a `with` statement."""
 
     def __enter__(self) -> Self:

@@ -152,7 +152,7 @@ class DistributedMessageBus(BlockingContext[AsyncDistributedMessageBus]):
         *,
         concurrency: IntLike | None = None,
         timeout: Seconds = ANNOUNCE_TIMEOUT_S,
-    ) -> "BusConsumer":
+    ) -> BusConsumer:
         """Call `handler(message)` for messages to `address`; what it returns is the reply.
 
             with client.bus("/services") as bus:
@@ -178,7 +178,7 @@ class DistributedMessageBus(BlockingContext[AsyncDistributedMessageBus]):
             lambda inner: BusConsumer(self._client, inner),
         )
 
-    def producer(self, address: str) -> "BusProducer":
+    def producer(self, address: str) -> BusProducer:
         """Return an object that sends messages to the consumers of `address`.
 
         Raises:

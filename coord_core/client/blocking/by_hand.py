@@ -7,7 +7,7 @@ generated modules import this one, so it cannot import them.
 """
 
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from coord_core.client.arguments import ResourcePath, Seconds, check_not_deferred, plain_function, timeout_seconds
 from coord_core.client.blocking.base_client import BaseClient
@@ -22,9 +22,6 @@ from coord_core.client.resources.topic import AsyncDistributedTopic
 from coord_core.client.resources.topic_data import From, TopicMessage
 from coord_core.protocol.groups import GroupMember
 from coord_core.types import Epoch
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def lead(election: Blocking[AsyncDistributedLeaderElection], timeout: Seconds | None) -> Leadership:
@@ -53,7 +50,9 @@ def lead(election: Blocking[AsyncDistributedLeaderElection], timeout: Seconds | 
     return Leadership(election, timeout_seconds(timeout))
 
 
-def run(election: Blocking[AsyncDistributedLeaderElection], work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def run[**P, T](
+    election: Blocking[AsyncDistributedLeaderElection], work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+) -> T:
     """Wait to be elected, call a function, and resign when it returns or raises.
 
         def schedule(interval):
@@ -125,7 +124,7 @@ def on_message(
     )
 
 
-def create(client: BaseClient, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
+def create[T](client: BaseClient, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
     handle: T = getattr(client, catalog.factory_of(kind))(path, **options)
     client._client.run(lambda: catalog.check(client._inner._core, catalog.path_of(handle, path), kind, must_exist=False))
     if isinstance(handle, Blocking) and isinstance(handle._inner, AsyncDistributedTopic):
@@ -133,7 +132,7 @@ def create(client: BaseClient, path: ResourcePath, kind: type[T], /, **options: 
     return handle
 
 
-def get(client: BaseClient, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
+def get[T](client: BaseClient, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
     handle: T = getattr(client, catalog.factory_of(kind))(path, **options)
     client._client.run(lambda: catalog.check(client._inner._core, catalog.path_of(handle, path), kind, must_exist=True))
     return handle

@@ -12,7 +12,7 @@ from coord_core.client.blocking.candidacy import Candidacy
 from coord_core.client.blocking.leadership import Leadership
 from coord_core.client.blocking.watch import Watch
 from coord_core.client.resources.candidacy import AsyncCandidacy
-from coord_core.client.resources.election import AsyncDistributedLeaderElection, P, T
+from coord_core.client.resources.election import AsyncDistributedLeaderElection
 from coord_core.client.resources.listeners import Listener
 from coord_core.client.runtime.work import GRACE_S
 from coord_core.protocol.elections import Candidate
@@ -82,7 +82,7 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         """
         return by_hand.lead(self, timeout)
 
-    def run(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def run[**P, T](self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Wait to be elected, call a function, and resign when it returns or raises.
 
             def schedule(interval):

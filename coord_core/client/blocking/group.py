@@ -4,13 +4,14 @@ Written by `scripts/blocking.py`: change the async classes instead.
 """
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from coord_core.client.arguments import Data, Seconds
 from coord_core.client.blocking import by_hand
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.remote_calls import RemoteMember
 from coord_core.client.blocking.watch import Watch
-from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S, AsyncDistributedMembershipGroup, AsyncJoinedMember, C, GroupChange
+from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S, AsyncDistributedMembershipGroup, AsyncJoinedMember, GroupChange
 from coord_core.client.resources.listeners import Listener
 from coord_core.protocol.groups import GroupMember
 from coord_core.protocol.streams import Unacknowledged
@@ -105,7 +106,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
 
     _KEPT_FOR_SUCCESSOR = ("_callbacks",)
 
-    def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool = False) -> "JoinedMember":
+    def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool = False) -> JoinedMember:
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
@@ -134,7 +135,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
             lambda inner: JoinedMember(self._client, inner),
         )
 
-    def callback(self, name: str = "") -> Callable[[C], C]:
+    def callback[C: Callable[..., Any]](self, name: str = "") -> Callable[[C], C]:
         """Register a function that other members can call; a decorator.
 
             group = client.group("/workers")

@@ -47,7 +47,7 @@ class Leadership:
         candidacy = self._candidacy
         return candidacy is not None and candidacy.epoch == self._epoch and candidacy.is_leader_locally()
 
-    def __enter__(self) -> "Leadership":
+    def __enter__(self) -> Leadership:
         """Wait to be elected.
 
         Raises:

@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from coord_core.client.arguments import IntLike, check_not_deferred, no_generator_function, plain_function
 from coord_core.client.blocking.bridge import Blocking, Bridge
@@ -99,7 +99,7 @@ class Grant:
         """
         self._client.run(self._inner.check)
 
-    def __enter__(self) -> "Grant":
+    def __enter__(self) -> Grant:
         try:
             entering(self).start(self._client.send, self._release_grant)
             self._inner._start_work(callers.thread())
@@ -120,12 +120,7 @@ class Grant:
             await self._inner.__aexit__(None, None, None)
 
 
-H = TypeVar("H", bound=AsyncLockHandle)
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-class LockHandle(Blocking[H]):
+class LockHandle[H: AsyncLockHandle](Blocking[H]):
     """Base class of the handles of locks, semaphores and read-write locks."""
 
     if not TYPE_CHECKING:  # type checkers would accept every name
@@ -164,7 +159,7 @@ class LockHandle(Blocking[H]):
         """
         self._client.run(self._inner.cancel)
 
-    def guards(self, function: Callable[P, T]) -> Callable[P, T]:
+    def guards[**P, T](self, function: Callable[P, T]) -> Callable[P, T]:
         """Decorate a function: each call acquires first, and releases at its end.
 
             @client.lock("/jobs/nightly").guards
@@ -268,7 +263,7 @@ class Attempt:
         """The path of the lock."""
         return self._inner.path
 
-    def __call__(self, function: Callable[P, T]) -> Callable[P, T | None]:
+    def __call__[**P, T](self, function: Callable[P, T]) -> Callable[P, T | None]:
         """Decorate a function.  A call that is skipped returns None."""
         no_generator_function("function", function)
         plain_function("function", function)

@@ -33,12 +33,12 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
             return missing_attribute(self, name, READ_WRITE_ATTRIBUTES)
 
     @advises
-    def read(self) -> "ReadWriteHandle":
+    def read(self) -> ReadWriteHandle:
         """Return a handle for one reader: `with lock.read():`."""
         return ReadWriteHandle(self._client, self._inner.read())
 
     @advises
-    def write(self) -> "ReadWriteHandle":
+    def write(self) -> ReadWriteHandle:
         """Return a handle for one writer: `with lock.write() as grant:`."""
         return ReadWriteHandle(self._client, self._inner.write())
 

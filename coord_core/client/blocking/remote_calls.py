@@ -56,7 +56,7 @@ class RemoteMember(Blocking[AsyncRemoteMember]):
         """
         return self._client.run(lambda: self._inner.execute(name, *args, timeout=timeout, retry=retry))
 
-    def schedule(self, delay: Seconds, name: str, *args: Any, retry: bool = False) -> "ScheduledWork":
+    def schedule(self, delay: Seconds, name: str, *args: Any, retry: bool = False) -> ScheduledWork:
         """Call a function of the member after a delay; return when the call is stored.
 
             group = client.group("/workers")

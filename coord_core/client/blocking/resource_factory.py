@@ -23,7 +23,6 @@ from coord_core.client.blocking.semaphore import DistributedSemaphore
 from coord_core.client.blocking.topic import DistributedTopic
 from coord_core.client.blocking.value import DistributedValue
 from coord_core.client.lock_habits import advises
-from coord_core.client.resource_factory import R
 from coord_core.client.resources.topic_data import TopicListed
 
 
@@ -334,7 +333,7 @@ class ResourceFactory(BaseClient):
         """
         return DetachedLease(self._client, self._inner.detached_lease(path, token, session_id, name=name))
 
-    def create(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
+    def create[R](self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource, given its class, if the path is free or of that type.
 
             topic = client.create("/orders", coord_core.DistributedTopic)
@@ -354,7 +353,7 @@ class ResourceFactory(BaseClient):
         """
         return by_hand.create(self, path, kind, **options)
 
-    def get(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
+    def get[R](self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource that exists, given its class.
 
             client.value("/settings/mode").set(b"read-only")

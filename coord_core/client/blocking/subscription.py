@@ -3,21 +3,16 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Generic, TypeVar
 
 from coord_core.client.arguments import Seconds
+from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.resources.consuming import Consumer
 from coord_core.client.runtime.nested_calls import record_iteration
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
 from coord_core.errors import CoordError, SessionClosed
 
-if TYPE_CHECKING:
-    from coord_core.client.blocking.bridge import Bridge
 
-M = TypeVar("M")
-
-
-class Subscription(Iterator[M], Generic[M]):
+class Subscription[M](Iterator[M]):
     """The messages of a topic, or the work of a parking lot, one after the other.
 
         client.topic("/orders").publish(b"new order")
@@ -35,7 +30,7 @@ class Subscription(Iterator[M], Generic[M]):
             them. Each time, a warning is logged.
     """
 
-    def __init__(self, client: "Bridge", inner: Consumer[M]) -> None:
+    def __init__(self, client: Bridge, inner: Consumer[M]) -> None:
         self._client = client
         self._inner = inner
 
@@ -43,7 +38,7 @@ class Subscription(Iterator[M], Generic[M]):
         record_iteration()
         try:
             return self._client.run(self._inner.__anext__, self._requeue_message)
-        except (StopAsyncIteration, SessionClosed):  # `SessionClosed` is raised if the client's thread has already stopped
+        except StopAsyncIteration, SessionClosed:  # `SessionClosed` is raised if the client's thread has already stopped
             raise StopIteration from None
 
     def wait_message(self, timeout: Seconds | None = None) -> M | None:
@@ -131,7 +126,7 @@ class Subscription(Iterator[M], Generic[M]):
         """
         self._client.end(self._inner.aclose)
 
-    def __enter__(self) -> "Subscription[M]":
+    def __enter__(self) -> Subscription[M]:
         entering(self).start(self._client.send, self._inner.aclose)
         if self._inner._has_moving_start:
             with suppress(CoordError):  # the client is closed, or cannot be used here: reading reports that

@@ -48,7 +48,7 @@ class _BlockingCall:
     )
 
     def __init__(
-        self, waiting: "set[_BlockingCall]", call: Call, undo: Undo | None, done: Lock, *, finish: bool, acquires: bool
+        self, waiting: set[_BlockingCall], call: Call, undo: Undo | None, done: Lock, *, finish: bool, acquires: bool
     ) -> None:
         # The set of pending calls. A call is added before the loop gets it, and removes itself when it has an outcome.
         self._waiting = waiting

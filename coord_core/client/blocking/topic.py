@@ -56,7 +56,7 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
         """When `publish` returns; see `with_consistency`."""
         return self._inner.consistency
 
-    def with_consistency(self, consistency: Consistency) -> "DistributedTopic":
+    def with_consistency(self, consistency: Consistency) -> DistributedTopic:
         """Return a handle of the same topic whose `publish` returns as `consistency` says."""
         return DistributedTopic(self._client, self._inner.with_consistency(consistency))
 

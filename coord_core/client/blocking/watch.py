@@ -2,20 +2,15 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Generic, TypeVar
 
+from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime.nested_calls import record_iteration
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
 from coord_core.errors import SessionClosed
 
-if TYPE_CHECKING:
-    from coord_core.client.blocking.bridge import Bridge
 
-T = TypeVar("T")
-
-
-class Watch(Generic[T]):
+class Watch[T]:
     """The changes of one resource, as an iterator.
 
         with client.value("/settings/mode").watch() as changes:
@@ -31,7 +26,7 @@ class Watch(Generic[T]):
     `break`. `with` closes it at once.
     """
 
-    def __init__(self, client: "Bridge", inner: AsyncWatch[T]) -> None:
+    def __init__(self, client: Bridge, inner: AsyncWatch[T]) -> None:
         self._client = client
         self._inner = inner
 
@@ -50,7 +45,7 @@ class Watch(Generic[T]):
         record_iteration()
         try:
             return self._client.run(self._next_change, self._requeue_change)[0]
-        except (StopAsyncIteration, SessionClosed):  # `SessionClosed` is raised if the client's thread has already stopped
+        except StopAsyncIteration, SessionClosed:  # `SessionClosed` is raised if the client's thread has already stopped
             raise StopIteration from None
 
     def done(self) -> None:
@@ -66,7 +61,7 @@ class Watch(Generic[T]):
         """Stop watching. Does nothing if it is closed already."""
         self._client.end(self._inner.aclose)
 
-    def __enter__(self) -> "Watch[T]":
+    def __enter__(self) -> Watch[T]:
         hold = entering(self)
 
         async def start() -> None:

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_int, function, text, timeout_seconds
@@ -16,6 +16,7 @@ from coord_core.client.bus.inbox import Inbox
 from coord_core.client.bus.link import NotTaken, StationLink
 from coord_core.client.bus.listen_address import choose_listen_address
 from coord_core.client.bus.registry import BusRegistry
+from coord_core.client.core import Core
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S, AsyncDistributedMembershipGroup
@@ -27,9 +28,6 @@ from coord_core.errors import Busy, CoordError, InvalidRequest, NoHandlers, Outc
 from coord_core.protocol.base import Owner
 from coord_core.protocol.bus import MESSAGE_BYTES_MAX, station_of
 from coord_core.protocol.streams import Unacknowledged
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 logger = logging.getLogger("coord.client")
 
@@ -210,7 +208,7 @@ class AsyncBusConsumer:
         """
         await self._remove_consumer(self._inbox, arguments.announce_ms(timeout) / 1000)
 
-    async def __aenter__(self) -> "AsyncBusConsumer":
+    async def __aenter__(self) -> AsyncBusConsumer:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -238,7 +236,7 @@ class AsyncDistributedMessageBus(Handle):
 
     _KEPT_FOR_SUCCESSOR = ("_closed",)
 
-    def __init__(self, client: "Core", path: str, group: AsyncDistributedMembershipGroup) -> None:
+    def __init__(self, client: Core, path: str, group: AsyncDistributedMembershipGroup) -> None:
         super().__init__(client, path)
         self._group = group
         self._registry = BusRegistry(client, group)
@@ -397,7 +395,7 @@ class AsyncDistributedMessageBus(Handle):
                 closing.cancel()
                 raise
 
-    async def __aenter__(self) -> "AsyncDistributedMessageBus":
+    async def __aenter__(self) -> AsyncDistributedMessageBus:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -409,7 +407,7 @@ class AsyncDistributedMessageBus(Handle):
 
     # --- helpers ------------------------------------------------------------------------------------------------------------------
 
-    def _start_closing(self, timeout: float | None) -> "asyncio.Task[None] | None":
+    def _start_closing(self, timeout: float | None) -> asyncio.Task[None] | None:
         """Return the task that closes the bus; None if it is closed already."""
         if self._closed:
             return None
@@ -445,7 +443,7 @@ class AsyncDistributedMessageBus(Handle):
             remove()
         self._registrations.clear()
 
-    def _on_endpoint_closed(self, client: "Core", endpoint: BusEndpoint) -> None:
+    def _on_endpoint_closed(self, client: Core, endpoint: BusEndpoint) -> None:
         client.bus_endpoints.discard(endpoint)
         if client.is_over():  # if only the event loop has ended, the client names the consumers in a warning
             self._remove_registrations()

@@ -11,7 +11,7 @@ import os
 import socket
 from collections.abc import Callable
 from secrets import token_bytes
-from typing import Generic, Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import msgspec
 
@@ -29,18 +29,16 @@ SILENCE_S_MAX = 10
 #: The caller then closes the connection, which confirms that it has all replies.
 CLOSING = "SessionClosed"
 
-M_contra = TypeVar("M_contra", contravariant=True)
-M = TypeVar("M")
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class ConnectionHandler(Protocol[M_contra]):
+class ConnectionHandler[M](Protocol):
     """The callbacks through which a connection reports to its owner."""
 
     def on_connected(self) -> None: ...
 
-    def received(self, message: M_contra) -> None:
+    def received(self, message: M) -> None:
         """Handle a message. Raises `CoordError` if it is not allowed at this point."""
 
     def failed(self, error: CoordError) -> None:
@@ -49,8 +47,8 @@ class ConnectionHandler(Protocol[M_contra]):
     def lost(self, reason: str) -> None: ...
 
 
-class BusConnection(asyncio.Protocol, Generic[M]):
-    def __init__(self, decoder: "msgspec.msgpack.Decoder[M]", frame_bytes_max: int, *, magic: bytes = b"") -> None:
+class BusConnection[M](asyncio.Protocol):
+    def __init__(self, decoder: msgspec.msgpack.Decoder[M], frame_bytes_max: int, *, magic: bytes = b"") -> None:
         self._decode = decoder_of(decoder, "a message of the bus")
         self.frames = FrameParser(frame_bytes_max, magic=magic)
         self._outgoing: list[bytes] = []

@@ -10,7 +10,6 @@ that has left without answering, is soon removed from the registry, and its conn
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Iterable
-from typing import TypeAlias
 
 from coord_core.client.bus.link import StationLink
 from coord_core.protocol.bus import Station, station_of
@@ -23,7 +22,7 @@ from coord_core.types import LogIndex, MemberId
 LINGER_S = 3.0
 
 #: The identity of a peer (endpoint, secret, fingerprint). It stays the same when the peer's member id changes.
-_Identity: TypeAlias = tuple[str, bytes, bytes]
+type _Identity = tuple[str, bytes, bytes]
 
 
 class _ConsumerRing:

@@ -55,7 +55,7 @@ UNREAD_BYTES_MAX = 64 * 1024 * 1024
 _HANG_UP_S = 1.0
 _POLL_INTERVAL_S = 0.005
 
-_decoder: "msgspec.msgpack.Decoder[FromCaller]" = msgspec.msgpack.Decoder(FromCaller)
+_decoder: msgspec.msgpack.Decoder[FromCaller] = msgspec.msgpack.Decoder(FromCaller)
 
 
 class BusEndpoint:
@@ -210,12 +210,12 @@ class BusEndpoint:
             return False
         return bool(self._running) or any(caller.connection.has_unsent_data for caller in self.callers)
 
-    def _track_task(self, inbox: Inbox, task: "asyncio.Task[None]") -> None:
+    def _track_task(self, inbox: Inbox, task: asyncio.Task[None]) -> None:
         self._running[task] = inbox
         self._work.add(task, self._path)
         task.add_done_callback(self._forget_task)
 
-    def _forget_task(self, task: "asyncio.Task[None]") -> None:
+    def _forget_task(self, task: asyncio.Task[None]) -> None:
         self._running.pop(task, None)
         self._work.discard(task)
 
@@ -251,7 +251,7 @@ class _PendingRequest:
 
     __slots__ = ("_caller", "_number", "blocked", "handlers", "message")
 
-    def __init__(self, caller: "_Caller", request: Request) -> None:
+    def __init__(self, caller: _Caller, request: Request) -> None:
         self.message, self.blocked, self.handlers = request.message, request.blocked, request.handlers
         self._caller = caller
         self._number = request.number

@@ -109,7 +109,7 @@ class Inbox:
     async def _handle_messages(self, first: BusMessage) -> None:
         """Handle one message after the other, until the queue is empty."""
         job: BusMessage | None = first
-        task = cast("asyncio.Task[None]", asyncio.current_task())
+        task = cast(asyncio.Task[None], asyncio.current_task())
         thread = None if self._is_coroutine else self._threads.pop() if self._threads else CallbackThread(self._hub)
         submit = None if thread is None else thread.submit
         try:

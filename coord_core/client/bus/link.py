@@ -7,7 +7,7 @@ or its outcome is unknown. An endpoint that closes gracefully declines all reque
 import asyncio
 import ssl
 from itertools import count
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -42,9 +42,9 @@ _CONNECT_TIMEOUT_S = 2.0
 #: For this time after a failed connection attempt, an endpoint is tried only after all others.
 _BACKOFF_S = 1.0
 
-_decoder: "msgspec.msgpack.Decoder[FromStation]" = msgspec.msgpack.Decoder(FromStation)
+_decoder: msgspec.msgpack.Decoder[FromStation] = msgspec.msgpack.Decoder(FromStation)
 
-_Response: TypeAlias = Reply | Raised | Declined
+type _Response = Reply | Raised | Declined
 
 
 class NotTaken(Exception):
@@ -91,7 +91,7 @@ class StationLink:
         if self._line is not None:
             self._line.hang_up(reason)
 
-    async def _wait_connected(self) -> "_PeerConnection":
+    async def _wait_connected(self) -> _PeerConnection:
         if self._dialling is None:
             self._dialling = asyncio.get_running_loop().create_task(self._dial())
             self._dialling.add_done_callback(self._on_dial_done)
@@ -104,7 +104,7 @@ class StationLink:
                 raise NotTaken("unreachable", f"{self.endpoint} has gone") from None
             raise
 
-    def _on_dial_done(self, dialling: "asyncio.Task[_PeerConnection]") -> None:
+    def _on_dial_done(self, dialling: asyncio.Task[_PeerConnection]) -> None:
         self._dialling = None
         if dialling.cancelled():
             return
@@ -115,7 +115,7 @@ class StationLink:
         else:
             self._backoff_until = asyncio.get_running_loop().time() + _BACKOFF_S
 
-    async def _dial(self) -> "_PeerConnection":
+    async def _dial(self) -> _PeerConnection:
         line = _PeerConnection(self._station)
         try:
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):

@@ -49,7 +49,7 @@ _LATEST_REVISION = 2**62
 class BusRegistry:
     """This process's view of the registry.  It stops when nothing refers to it any more, unless this process is registered."""
 
-    def __init__(self, client: "Core", group: AsyncDistributedMembershipGroup) -> None:
+    def __init__(self, client: Core, group: AsyncDistributedMembershipGroup) -> None:
         self.directory = Directory()
         self._client = client
         self._group = group
@@ -179,7 +179,7 @@ class BusRegistry:
                 missing = await self._member.update(metadata, timeout)
                 self._needs_registration.clear()
                 return missing
-            except (NotHolder, LostError):
+            except NotHolder, LostError:
                 # If the bus is still open, the error means that the session was lost, which has ended the group membership. So join
                 # the group again.
                 self._check_open()
@@ -231,7 +231,7 @@ class BusRegistry:
 
 
 async def _watch_directory(
-    watch: AsyncWatch[None], up_to_date: asyncio.Event, directory: Directory, client: "Core", path: str
+    watch: AsyncWatch[None], up_to_date: asyncio.Event, directory: Directory, client: Core, path: str
 ) -> None:
     """Keep the directory up to date. Does not refer to the `BusRegistry`, which its user may drop."""
     try:

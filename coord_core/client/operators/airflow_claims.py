@@ -115,7 +115,7 @@ async def was_freed(client: Any, name: str) -> bool:
 
 
 async def record_start(
-    client: Any, election: str, change: "Callable[[ClaimsStart | None], ClaimsStart | None]"
+    client: Any, election: str, change: Callable[[ClaimsStart | None], ClaimsStart | None]
 ) -> ClaimsStart | None:
     """Replace the record of an election with the result of `change`, and return it.  Raises the errors of every write."""
     value = client.value(f"/airflow/claims-start/{election.strip('/')}")

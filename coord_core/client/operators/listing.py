@@ -48,7 +48,7 @@ class SessionListing:
 
 
 async def list_locks(
-    driver: "Driver", prefix: str, limit: int, after: ListCursor | None, kinds: Sequence[str], *, contended: bool
+    driver: Driver, prefix: str, limit: int, after: ListCursor | None, kinds: Sequence[str], *, contended: bool
 ) -> LockListing:
     # Nodes of the first release list locks in their own order, some twice, and include locks without waiters. So deduplicate and
     # filter.
@@ -62,7 +62,7 @@ async def list_locks(
     return LockListing(tuple(rows[path] for path in sorted(rows)), cursor)
 
 
-async def list_sessions(driver: "Driver", limit: int, after: int) -> SessionListing:
+async def list_sessions(driver: Driver, limit: int, after: int) -> SessionListing:
     rows: list[ListedSession] = []
     more = True
     while more and len(rows) < limit:
@@ -73,7 +73,7 @@ async def list_sessions(driver: "Driver", limit: int, after: int) -> SessionList
     return SessionListing(tuple(rows), rows[-1].session if more and rows else None)
 
 
-async def end_session(driver: "Driver", session: SessionId, *, force: bool) -> bool:
+async def end_session(driver: Driver, session: SessionId, *, force: bool) -> bool:
     """End a session; return False if there is none.  `force`: do not wait until its processes have stopped."""
     state: SessionState = await driver.ask(SessionInfo(session))
     if not state.attachments:

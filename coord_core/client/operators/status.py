@@ -103,7 +103,7 @@ async def _ips_of(address: str) -> frozenset[str]:
     try:
         async with asyncio.timeout(_DNS_TIMEOUT_S):
             found = await look_up(host, port)
-    except (OSError, ValueError):  # an invalid host name raises ValueError
+    except OSError, ValueError:  # an invalid host name raises ValueError
         return frozenset()
     return frozenset(str(where[0]) for *_, where in found)
 

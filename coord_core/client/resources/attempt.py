@@ -6,6 +6,8 @@ A `with` statement cannot skip its body, so entering raises `Skipped`.  The body
 decides when the work is due again.  This process's clock only measures durations, and decides about a warning.
 """
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import asyncio
 import logging
 import re
@@ -14,7 +16,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from datetime import UTC, datetime, timedelta
 from functools import wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from coord_core.client.arguments import check_not_deferred, coroutine_function, no_generator_function
 from coord_core.client.path_templates import PathTemplate
@@ -42,8 +44,6 @@ logger = logging.getLogger("coord.client")
 #: Warns of late skips.  It is a logger of its own, so that a program can turn it off, and `coord lock` can turn it on.
 late_skips = logging.getLogger("coord.once_per")
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: Suffix of a lock's path for the value that marks the current period's work as done.  It is stored, so it must not change.
 DONE_SUFFIX = "/.once"
@@ -61,7 +61,7 @@ _OUTAGE_S_MAX = 300.0
 class Run:
     """One use of an attempt (for both clients): takes the lock, or raises `Skipped`."""
 
-    def __init__(self, lock: "AsyncDistributedLock") -> None:
+    def __init__(self, lock: AsyncDistributedLock) -> None:
         self._lock = lock
 
     async def take(self) -> AsyncGrant:
@@ -85,7 +85,7 @@ class PeriodicRun(Run):
     The period starts now, and not when the lock is granted: a retry that starts hours late must not suppress the next night's run.
     """
 
-    def __init__(self, lock: "AsyncDistributedLock", period_s: float, timeout_s: float | None) -> None:
+    def __init__(self, lock: AsyncDistributedLock, period_s: float, timeout_s: float | None) -> None:
         super().__init__(lock)
         self._mark = AsyncDistributedValue(lock._client, lock.path + DONE_SUFFIX)
         self._period_s = period_s
@@ -119,7 +119,7 @@ class PeriodicRun(Run):
                 grant = await self._try_acquire_lock()
                 answered = clock()
             # Keep trying during a short outage, because the current holder may lose the lock in that outage.
-            except (RetryableError, OutcomeUnknown, SessionExpired, LockLost):
+            except RetryableError, OutcomeUnknown, SessionExpired, LockLost:
                 if clock() >= min(answered + _OUTAGE_S_MAX, self._deadline - _POLL_INTERVAL_S_MAX):
                     raise
         return grant
@@ -206,7 +206,7 @@ def _seconds_since_success(mark: str) -> float:
     """Return how long ago the work has ended at least, by the clocks of two machines; 0 if the mark does not say."""
     try:
         ended = datetime.fromisoformat(re.findall(r" succeeded at ([-\d :]+) UTC;", mark)[-1] + "Z")
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return 0.0
     return (datetime.now(UTC) - ended).total_seconds() - 1  # the mark has whole seconds
 
@@ -225,7 +225,7 @@ class AsyncAttempt(Handle):
     statement, put it into `contextlib.suppress(coord_core.Skipped)`.
     """
 
-    def __init__(self, lock: "AsyncDistributedLock", new_run: Callable[["AsyncDistributedLock"], Run]) -> None:
+    def __init__(self, lock: AsyncDistributedLock, new_run: Callable[[AsyncDistributedLock], Run]) -> None:
         super().__init__(lock._client, lock.path)
         self._lock = lock
         self._new_run = new_run
@@ -237,7 +237,7 @@ class AsyncAttempt(Handle):
             f"this does not take {self._lock.path}, so it cannot be a condition: use it in `with`, or as a decorator"
         )
 
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]:
+    def __call__[**P, T](self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]:
         """Decorate a coroutine function.  A call that is skipped returns None."""
         no_generator_function("function", function)
         coroutine_function("function", function)
@@ -269,13 +269,11 @@ class AsyncAttempt(Handle):
     ) -> None:
         await (hold.result or self._entered.pop()).__aexit__(kind, error, trace)
 
-    def _lock_for_call(
-        self, template: PathTemplate | None, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> "AsyncDistributedLock":
+    def _lock_for_call(self, template: PathTemplate | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncDistributedLock:
         return self._lock if template is None else self._lock._for_call(template.path_of(args, kwargs))
 
     @asynccontextmanager
-    async def _run_under_lock(self, lock: "AsyncDistributedLock") -> AsyncIterator[AsyncGrant]:
+    async def _run_under_lock(self, lock: AsyncDistributedLock) -> AsyncIterator[AsyncGrant]:
         run = self._new_run(lock)
         async with await run.take() as grant:
             with run.working():

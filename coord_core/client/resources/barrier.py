@@ -3,17 +3,15 @@
 Every call of `wait` is one party, also through the same handle.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_int, check_limit
+from coord_core.client.core import Core
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle
 from coord_core.protocol.barriers import PARTIES_MAX, BarrierInfo, BarrierPassed, BarrierState, BarrierWait
 from coord_core.protocol.base import Owner
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 
 class Meeting(NamedTuple):
@@ -51,7 +49,7 @@ class AsyncBarrier(Handle):
 
     parties: int
 
-    def __init__(self, client: "Core", path: str, parties: IntLike, owner: Owner) -> None:
+    def __init__(self, client: Core, path: str, parties: IntLike, owner: Owner) -> None:
         super().__init__(client, path)
         self.parties = check_int("parties", parties, 1, PARTIES_MAX)
         self._owner = owner

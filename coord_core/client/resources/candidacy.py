@@ -4,9 +4,10 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Hashable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coord_core.client.arguments import Seconds, timeout_seconds
+from coord_core.client.core import Core
 from coord_core.client.forms import ends
 from coord_core.client.resources.feed import Feed, end
 from coord_core.client.runtime import callers
@@ -27,9 +28,6 @@ from coord_core.protocol.elections import (
 from coord_core.protocol.revocations import Revocation
 from coord_core.system.clocks import clock_ms
 from coord_core.types import CandidateId, Epoch, LogIndex, SubscriptionId
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 logger = logging.getLogger("coord.client")
 
@@ -52,7 +50,7 @@ class AsyncCandidacy:
 
     candidate: CandidateId
 
-    def __init__(self, client: "Core", path: str, entered: Entered, *, reports_end: bool = False) -> None:
+    def __init__(self, client: Core, path: str, entered: Entered, *, reports_end: bool = False) -> None:
         self.path = path
         self.candidate = entered.candidate
         self._client: Core = getattr(client, "_core", client)  # the released constructor takes an `AsyncClient`, too
@@ -192,7 +190,7 @@ class AsyncCandidacy:
     def _is_held(self) -> bool:
         return self._must_resign or (self._end_error is None and (self._epoch or self._leaving) is not None)
 
-    def _ask_work_to_stop(self) -> "asyncio.Future[None] | None":
+    def _ask_work_to_stop(self) -> asyncio.Future[None] | None:
         """End the candidacy locally.  Return the end of the work that needs the leadership; None: there is none."""
         is_own = self._end_error is None and self._work.is_run_by_caller(self._work_key)
         if is_own and self._has_body:
@@ -218,7 +216,7 @@ class AsyncCandidacy:
         self._work.add_until(self._work_key, self._full_path, work)
         self._resign_after(work)
 
-    def _resign_after(self, work: "asyncio.Future[Any]") -> None:
+    def _resign_after(self, work: asyncio.Future[Any]) -> None:
         """Resign when the work has ended, or after one TTL."""
 
         def give_up() -> None:

@@ -5,22 +5,18 @@ right type, and returns a handle; it creates nothing but topics. `get` requires 
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from coord_core.client.arguments import ResourcePath
+from coord_core.client.core import Core
 from coord_core.errors import InvalidRequest, NotFound, WrongType
 from coord_core.protocol.queries import PathInfo, PathState
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
-C = TypeVar("C", bound=type)
 
 #: By class name without "Async": the client's method that creates a handle, and the resource's kind in the state machine.
 _KINDS: dict[str, tuple[str, str]] = {}
 
 
-def made_by(factory: str, *, kind: str = "") -> Callable[[C], C]:
+def made_by[C: type](factory: str, *, kind: str = "") -> Callable[[C], C]:
     """Register a class of resources, with the method of the client that makes its handles.
 
     `kind` is the `Named.kind` of the machine's resource, if that is not the name of the method.
@@ -43,7 +39,7 @@ def path_of(handle: object, given: ResourcePath) -> ResourcePath:
     return getattr(handle, "path", given)
 
 
-async def check(client: "Core", path: ResourcePath, kind: type, *, must_exist: bool) -> None:
+async def check(client: Core, path: ResourcePath, kind: type, *, must_exist: bool) -> None:
     """Raise `WrongType` if the path belongs to another type, and `NotFound` if it must be in use and is not."""
     _, expected = _factory_and_kind(kind)
     state: PathState = await client.driver().ask(PathInfo(client.full_path(path)))

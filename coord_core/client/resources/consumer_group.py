@@ -11,9 +11,9 @@ import asyncio
 import contextlib
 import weakref
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
-from coord_core.client.core import OwnClaim
+from coord_core.client.core import Core, OwnClaim
 from coord_core.client.runtime.driver import ReleaseOf
 from coord_core.errors import (
     CoordError,
@@ -41,10 +41,7 @@ from coord_core.protocol.unions import Operation
 from coord_core.protocol.upgrades.versions import FIRST, TABLE
 from coord_core.types import TopicNumber
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
-_Change: TypeAlias = TopicClaim | TopicCommit | TopicRelease
+type _Change = TopicClaim | TopicCommit | TopicRelease
 
 #: A wildcard topic number, which matches any topic at the path.
 ANY = TopicNumber(0)
@@ -99,7 +96,7 @@ def record_claim(claims: dict[tuple[str, str], OwnClaim], key: tuple[str, str], 
 class ConsumerGroup:
     """Made by `AsyncDistributedTopic` for each call."""
 
-    def __init__(self, client: "Core", path: str, name: str, owner: Owner) -> None:
+    def __init__(self, client: Core, path: str, name: str, owner: Owner) -> None:
         self._client = client
         self._path = path
         self._full_path = client.url.namespace + path
@@ -178,7 +175,7 @@ class ConsumerGroup:
         """Return a context for a program's own commit.  If the commit's outcome is unknown, `committed` waits until it is known."""
         try:
             yield
-        except (OutcomeUnknown, asyncio.CancelledError):
+        except OutcomeUnknown, asyncio.CancelledError:
             self._client.unconfirmed_commits.add(self._key)
             raise
 

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from datetime import timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 from coord_core.aliases import released_names
 from coord_core.client.arguments import Seconds, timeout_seconds
@@ -55,7 +55,6 @@ logger = logging.getLogger("coord.client")
 #: For mistakes in a subscription's start.  The command line shows these, although it hides the client's other warnings.
 start_logger = logging.getLogger("coord.client.start")
 
-M = TypeVar("M")
 
 #: The first and the longest poll interval while another process is the group's consumer, or there are too many subscribers.
 POLL_S_MIN, POLL_S_MAX = 0.02, 0.5
@@ -74,13 +73,13 @@ INTERRUPTED_CLOSE_TIMEOUT_S = 0.5
 LISTENER_TIMEOUT_S = 2.0
 
 
-class Fetched(NamedTuple, Generic[M]):
+class Fetched[M](NamedTuple):
     """The result of one fetch."""
 
     #: The id of the topic or queue of parked messages; 0: it does not exist.
     number: int
     #: The messages with their offsets, which rise and may have gaps.
-    messages: "list[tuple[int, M]]"
+    messages: list[tuple[int, M]]
     #: The offset at which the next fetch starts.
     next: int
     end: int
@@ -96,7 +95,7 @@ class _Batch(NamedTuple):
     offsets: range
 
 
-class Source(Protocol[M]):
+class Source[M](Protocol):
     """The source of a consumer: a topic, with or without a group; or a parking lot, which has one group."""
 
     #: The resource kind to subscribe to.
@@ -106,7 +105,7 @@ class Source(Protocol[M]):
     #: The state that this client's consumers of the group share.
     sharing: Sharing
 
-    def driver(self) -> "Driver": ...
+    def driver(self) -> Driver: ...
 
     async def locate(self, start: int, ago_ms: int | None) -> Position:
         """Return the position that an offset or an age stands for now."""
@@ -132,7 +131,7 @@ class Source(Protocol[M]):
 
 
 @released_names("take take_back listening has_plain_listener", end="_start_closing")
-class Consumer(AsyncIterator[M], Generic[M]):
+class Consumer[M](AsyncIterator[M]):
     """The messages of a topic, or the work of a parking lot, one after the other.
 
         await client.topic("/orders").publish(b"new order")
@@ -153,7 +152,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
     # The default for `__del__`, in case `__init__` raises.
     _closed = True
 
-    def __init__(self, source: Source[M], from_: "From", *, commit: bool) -> None:
+    def __init__(self, source: Source[M], from_: From, *, commit: bool) -> None:
         self._source = source
         self._from = from_
         # While `_ago_ms` is not None, the start is a time whose offset is not known yet: see `_locate_start`.
@@ -231,7 +230,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
     def _must_release(self) -> bool:
         return self._is_group and (self._is_consumer or self._is_rewinding)
 
-    def __aiter__(self) -> "Consumer[M]":
+    def __aiter__(self) -> Consumer[M]:
         return self
 
     async def __anext__(self) -> M:
@@ -424,7 +423,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             raise error
         try:
             await self._commit_offset(by_hand=self._is_group)
-        except (NotHolder, NotFound):
+        except NotHolder, NotFound:
             self._lose_consumer_role()
             self._lost = None
             raise
@@ -503,7 +502,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if closing.done():
             closing.result()
 
-    def _start_closing(self) -> "asyncio.Future[None]":
+    def _start_closing(self) -> asyncio.Future[None]:
         self._closed = True
         self._unregister()
         self._cancel_step()
@@ -513,7 +512,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             self._closing.add_done_callback(_retrieve_exception)
         return self._closing
 
-    async def _close(self, overdue: "asyncio.Future[None]") -> None:
+    async def _close(self, overdue: asyncio.Future[None]) -> None:
         if self._listening is not None and not is_inside():
             if self._current_message is not None:
                 await self._let_listener_finish(self._listening, overdue)
@@ -530,15 +529,15 @@ class Consumer(AsyncIterator[M], Generic[M]):
                 finally:
                     await self._release_group()
 
-    def _on_listener_ended(self, listening: "asyncio.Task[None]") -> None:
+    def _on_listener_ended(self, listening: asyncio.Task[None]) -> None:
         if not listening.cancelled():  # the client warns of a listener that has ended with its event loop
             self._unregister()
 
-    async def _let_listener_finish(self, listening: "asyncio.Task[None]", overdue: "asyncio.Future[None]") -> None:
+    async def _let_listener_finish(self, listening: asyncio.Task[None], overdue: asyncio.Future[None]) -> None:
         """Wait for the running listener.  The group's next consumer would get the same message, so it must not start before."""
         driver, path = self._source.driver(), self._source.full_path
         if self._is_group:
-            driver.work.add_until(self, path, cast("asyncio.Task[None]", asyncio.current_task()))
+            driver.work.add_until(self, path, cast(asyncio.Task[None], asyncio.current_task()))
         await asyncio.wait([listening], timeout=LISTENER_TIMEOUT_S)
         if self._is_group and self._has_plain_listener and not listening.done():
             ttl_s = driver.session.ttl_ms / 1000
@@ -546,7 +545,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             overdue.set_result(None)
             await asyncio.wait([listening], timeout=ttl_s)
 
-    async def __aenter__(self) -> "Consumer[M]":
+    async def __aenter__(self) -> Consumer[M]:
         await self._fix_start()
         return self
 
@@ -609,9 +608,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
             # Another task's `commit` closes the feed if it finds the group lost.  That does not end the subscription.
             if self._closed or feed in (None, self._feed, self._vacancies):
                 raise
-        except (RetryableError, OutcomeUnknown):
+        except RetryableError, OutcomeUnknown:
             await asyncio.sleep(RETRY_DELAY_S)
-        except (LostError, NotHolder, NotFound):
+        except LostError, NotHolder, NotFound:
             if self._source.driver().session.over is not None:
                 raise
             self._lose_consumer_role()
@@ -654,10 +653,10 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._commit_at_s = asyncio.get_running_loop().time() + COMMIT_INTERVAL_S
         try:
             await self._commit_offset()
-        except (RetryableError, OutcomeUnknown):
+        except RetryableError, OutcomeUnknown:
             # The next commit covers these messages too, unless the lease has ended meanwhile.
             self._check_consumer_role()
-        except (LostError, NotHolder, NotFound):
+        except LostError, NotHolder, NotFound:
             self._lose_consumer_role()
         except CoordError:
             # A listener finishes the fetched messages.  The commit before its next fetch logs the error, and is retried.
@@ -700,7 +699,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
             try:
                 self._vacancies = await self._subscribe(f"{self._source.kind}-consumer")
             # nodes of release 0.1.0 cannot notify of a consumer's exit, so poll instead
-            except (LimitExceeded, UnsupportedVersion):
+            except LimitExceeded, UnsupportedVersion:
                 await self._back_off()
                 return None
         return self._vacancies
@@ -909,7 +908,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._pause_s = min(2 * self._pause_s, POLL_S_MAX)
 
 
-def _retrieve_exception(future: "asyncio.Future[Any]") -> None:
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
     """Keep asyncio from logging an exception for which no caller waits any more."""
     if not future.cancelled():
         future.exception()

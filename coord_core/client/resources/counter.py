@@ -1,19 +1,16 @@
 """A replicated number: `AsyncAtomicCounter`. `blocking.counter` has the blocking form."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike
+from coord_core.client.core import Core
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.protocol.counters import Counted, CounterAdd, CounterChanged, CounterGet, CounterSet, CounterState
 from coord_core.protocol.unions import Answer, Change
 from coord_core.types import LogIndex
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 KIND = "counter"
 
@@ -41,7 +38,7 @@ class AsyncAtomicCounter(Handle):
         WrongType: The path belongs to a resource of another type.
     """
 
-    def __init__(self, client: "Core", path: str) -> None:
+    def __init__(self, client: Core, path: str) -> None:
         super().__init__(client, path)
 
     def __repr__(self) -> str:
@@ -70,7 +67,7 @@ class AsyncAtomicCounter(Handle):
         operation = CounterSet(self._full_path, arguments.number("value", value), former)
         return (await self._apply_change(operation)).before == former
 
-    def watch(self) -> "AsyncWatch[int]":
+    def watch(self) -> AsyncWatch[int]:
         """Iterate over the number after each change, starting with the current one.
 
             async with client.counter("/invoices/last").watch() as numbers:

@@ -3,19 +3,16 @@
 import contextlib
 import hashlib
 import os
-from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_int, text
+from coord_core.client.core import Core
 from coord_core.client.resources.lock_handle import broken_error
 from coord_core.errors import LockLost, NotHolder, OutcomeUnknown, SessionExpired, Superseded, Unavailable, UnsupportedVersion
 from coord_core.protocol.commands import ACTOR_BYTES_MAX, ExtendDetached
 from coord_core.protocol.revocations import Extended
 from coord_core.system.clocks import clock_ms
 from coord_core.types import FencingToken, SessionId
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 
 class AsyncDetachedLease:
@@ -45,7 +42,7 @@ class AsyncDetachedLease:
     token: FencingToken
     session_id: SessionId
 
-    def __init__(self, client: "Core", path: str, token: IntLike, session_id: IntLike, name: str) -> None:
+    def __init__(self, client: Core, path: str, token: IntLike, session_id: IntLike, name: str) -> None:
         self.path = path
         self.token = FencingToken(check_int("token", token, 1))
         self.session_id = SessionId(check_int("session_id", session_id, 1))

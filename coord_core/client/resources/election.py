@@ -9,7 +9,7 @@ import contextlib
 import logging
 import weakref
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -26,6 +26,7 @@ from coord_core.client.arguments import (
     timeout_seconds,
     warn_if_truncated,
 )
+from coord_core.client.core import Core
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
 from coord_core.client.resources.catalog import made_by
@@ -61,15 +62,10 @@ from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.unions import Answer, Change
 from coord_core.types import CandidateId, Epoch, FencingToken, LogIndex
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
 logger = logging.getLogger("coord.client")
 
 KIND = "election"
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: How often `transfer` checks whether the new candidate leads.
 _POLL_INTERVAL_S = 0.05
@@ -92,7 +88,7 @@ class AsyncDistributedLeaderElection(Handle):
     Made by `AsyncClient.election`.
     """
 
-    def __init__(self, client: "Core", path: str, owner: Owner, *, fences: bool = True) -> None:
+    def __init__(self, client: Core, path: str, owner: Owner, *, fences: bool = True) -> None:
         super().__init__(client, path)
         self._owner = owner
         self._fences = fences
@@ -168,7 +164,7 @@ class AsyncDistributedLeaderElection(Handle):
         """
         return AsyncLeadership(self, timeout_seconds(timeout))
 
-    async def run(self, work: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, work: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Wait to be elected, call a function, and resign when it returns or raises.
 
             async def schedule(interval):
@@ -283,7 +279,7 @@ class AsyncDistributedLeaderElection(Handle):
         await self._resign_after_work(candidacies, ends, grace_s)
 
     async def _resign_after_work(
-        self, candidacies: list[AsyncCandidacy], ends: "dict[AsyncCandidacy, asyncio.Future[Any]]", grace_s: float | None
+        self, candidacies: list[AsyncCandidacy], ends: dict[AsyncCandidacy, asyncio.Future[Any]], grace_s: float | None
     ) -> None:
         try:
             if others := [end for candidacy, end in ends.items() if not candidacy._was_given_up]:
@@ -339,7 +335,7 @@ class AsyncDistributedLeaderElection(Handle):
         state = await self._fetch_state(most)
         return warn_if_truncated("candidates()", state.candidates, state.candidates_total, most)
 
-    def observe(self) -> "AsyncWatch[Candidate | None]":
+    def observe(self) -> AsyncWatch[Candidate | None]:
         """Iterate over the leaders, starting with the current one.
 
             async with client.election("/scheduler").observe() as leaders:

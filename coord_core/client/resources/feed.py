@@ -7,7 +7,6 @@ import asyncio
 import weakref
 from collections import deque
 from collections.abc import Hashable
-from typing import TypeAlias
 
 from coord_core.client.resources import retries
 from coord_core.client.runtime.driver import Driver
@@ -20,7 +19,7 @@ from coord_core.protocol.streams import Subscribe, Subscribed, Unsubscribe
 from coord_core.protocol.unions import Record
 from coord_core.types import LogIndex, SessionId, SubscriptionId
 
-Item: TypeAlias = Record | StateDelivered
+type Item = Record | StateDelivered
 
 
 class Feed:
@@ -184,7 +183,7 @@ def _clean_up(driver: Driver, session_id: SessionId | None, operation: Unsubscri
     cluster, and other clients would wait for it for as long as its session lives.
     """
 
-    def repeat_if_denied(answer: "asyncio.Future[object]") -> None:
+    def repeat_if_denied(answer: asyncio.Future[object]) -> None:
         if isinstance(answer.exception(), PermissionDenied):
             driver.loop.call_later(retries.PAUSE_S_MAX, _clean_up, driver, session_id, operation)
 
@@ -210,7 +209,7 @@ async def end(driver: Driver, operation: ElectionResign | GroupLeave) -> None:
     """End a candidacy or a membership. Raises `OutcomeUnknown` if that is not confirmed in time."""
     try:
         await driver.call(operation)[1]
-    except (LostError, NotHolder):
+    except LostError, NotHolder:
         pass  # Ignore the error: the session of the candidate or member has ended, and the cluster removes them with it.
     except OutcomeUnknown as error:
         if "lost" not in error.details:

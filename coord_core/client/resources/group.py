@@ -10,9 +10,10 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coord_core.client.arguments import Data, Seconds, announce_ms, check_bool, check_int, data, function, text
+from coord_core.client.core import Core
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.feed import Feed, end
@@ -57,12 +58,8 @@ from coord_core.protocol.unions import Answer, Change
 from coord_core.system.clocks import clock_ms
 from coord_core.types import LogIndex, MemberId, SubscriptionId
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
 logger = logging.getLogger("coord.client")
 
-C = TypeVar("C", bound=Callable[..., Any])
 
 KIND = "group"
 
@@ -113,7 +110,7 @@ class AsyncJoinedMember:
     member: MemberId
     unacknowledged: Sequence[Unacknowledged]
 
-    def __init__(self, client: "Core", path: str, joined: Joined, callbacks: Callbacks, rejoiner: Rejoiner | None = None) -> None:
+    def __init__(self, client: Core, path: str, joined: Joined, callbacks: Callbacks, rejoiner: Rejoiner | None = None) -> None:
         self.path = path
         self.unacknowledged = joined.unacknowledged
         self._client: Core = getattr(client, "_core", client)  # the released constructor takes an `AsyncClient`, too
@@ -344,7 +341,7 @@ class AsyncDistributedMembershipGroup(Handle):
 
     _KEPT_FOR_SUCCESSOR = ("_callbacks",)
 
-    def __init__(self, client: "Core", path: str, owner: Owner) -> None:
+    def __init__(self, client: Core, path: str, owner: Owner) -> None:
         super().__init__(client, path)
         self._owner = owner
         self._callbacks: dict[str, Callable[..., Any]] = {}
@@ -400,7 +397,7 @@ class AsyncDistributedMembershipGroup(Handle):
             await member._announce_join(content, wait_ms)
         return member
 
-    def callback(self, name: str = "") -> Callable[[C], C]:
+    def callback[C: Callable[..., Any]](self, name: str = "") -> Callable[[C], C]:
         """Register a function that other members can call; a decorator.
 
             group = client.group("/workers")
@@ -480,7 +477,7 @@ class AsyncDistributedMembershipGroup(Handle):
         )
         await self._client.driver().call(GroupRemove(self._full_path, MemberId(number)))[1]
 
-    def changes(self) -> "AsyncWatch[GroupChange]":
+    def changes(self) -> AsyncWatch[GroupChange]:
         """Iterate over the changes of the group from now on, as `GroupChange`.
 
             async with client.group("/workers").changes() as changes:

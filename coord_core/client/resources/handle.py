@@ -7,20 +7,16 @@ decorator (ADR 96).
 
 from collections.abc import Callable
 from functools import wraps
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, TypeVar, cast
+from typing import Any, ClassVar, NamedTuple, Self, cast
 
+from coord_core.client.core import Core
 from coord_core.client.lock_habits import add_advice
 from coord_core.client.token import refuse_pickling
 from coord_core.system import forks
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
-F = TypeVar("F", bound=Callable[..., "Handle"])
-
 #: The methods that make handles, by their unique names.  A recipe has the arguments that have reached such a method.  So it must
 #: not be repeated with a subclass's override, which would change them a second time.
-_METHODS: dict[str, Callable[..., "Handle"]] = {}
+_METHODS: dict[str, Callable[..., Handle]] = {}
 
 
 class Recipe(NamedTuple):
@@ -34,7 +30,7 @@ class Recipe(NamedTuple):
     kwargs: dict[str, Any]
 
 
-def makes_handle(method: F) -> F:
+def makes_handle[F: Callable[..., Handle]](method: F) -> F:
     """Decorate a method that returns a new handle: one of a client, whose first argument is the path, or one of a handle."""
 
     @wraps(method)
@@ -70,7 +66,7 @@ class Handle:
     #: The private attributes that stay when the client gets a successor.  The public ones stay, too.
     _KEPT_FOR_SUCCESSOR: ClassVar[tuple[str, ...]] = ()
 
-    def __init__(self, client: "Core", path: str) -> None:
+    def __init__(self, client: Core, path: str) -> None:
         self.path = path
         self._core: Core = getattr(client, "_core", client)  # the released constructors take an `AsyncClient`, too
         self._full_path = client.url.namespace + path
@@ -86,7 +82,7 @@ class Handle:
         return _repeat, (recipe, self.path)
 
     @property
-    def _client(self) -> "Core":
+    def _client(self) -> Core:
         """The client in this process, and for this event loop."""
         if self._core.needs_successor():
             self._follow_successor()

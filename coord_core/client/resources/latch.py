@@ -5,18 +5,15 @@ the latch open, and callers that wait watch the counter.
 """
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_int
+from coord_core.client.core import Core
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.counter import AsyncAtomicCounter
 from coord_core.client.resources.handle import Handle
 from coord_core.errors import SessionClosed
 from coord_core.protocol.counters import COUNTER_MAX
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 
 @made_by("latch", kind="counter")
@@ -39,7 +36,7 @@ class AsyncCountDownLatch(Handle):
 
     count: int
 
-    def __init__(self, client: "Core", path: str, count: IntLike) -> None:
+    def __init__(self, client: Core, path: str, count: IntLike) -> None:
         super().__init__(client, path)
         self.count = check_int("count", count, 1, COUNTER_MAX)
 

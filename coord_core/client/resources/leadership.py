@@ -1,5 +1,7 @@
 """`AsyncLeadership`: a context manager whose body runs while this process leads. `blocking.leadership` has the blocking form."""
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import asyncio
 from collections.abc import Awaitable, Callable
 from types import TracebackType
@@ -24,7 +26,7 @@ def lost_error(candidacy: AsyncCandidacy, epoch: Epoch) -> LeadershipLost:
 
 
 async def wait_until_elected(
-    election: "AsyncDistributedLeaderElection", timeout: float | None, on_waiting: Callable[[], Awaitable[object]] | None = None
+    election: AsyncDistributedLeaderElection, timeout: float | None, on_waiting: Callable[[], Awaitable[object]] | None = None
 ) -> tuple[AsyncCandidacy, Epoch]:
     """Enter the election, and wait until this process leads.  The next leader waits until the candidacy reports its end.
 
@@ -55,7 +57,7 @@ async def wait_until_elected(
             while True:
                 try:
                     return await stand()
-                except (Unavailable, OutcomeUnknown, LostError):
+                except Unavailable, OutcomeUnknown, LostError:
                     # A client that has never had a session may have a wrong URL: that is no outage.
                     is_new = session.session_id is None and session.loss is None
                     is_late = deadline is not None and loop.time() >= deadline
@@ -80,7 +82,7 @@ class OneUse:
     def __init__(self) -> None:
         self.is_over = True
 
-    async def lead(self, election: "AsyncDistributedLeaderElection", timeout: float | None) -> tuple[AsyncCandidacy, Epoch]:
+    async def lead(self, election: AsyncDistributedLeaderElection, timeout: float | None) -> tuple[AsyncCandidacy, Epoch]:
         """Enter the election, and wait until this process leads. Raises `InvalidRequest`, and `TimedOut` after `timeout`."""
         if not self.is_over:
             raise InvalidRequest(
@@ -107,7 +109,7 @@ class AsyncLeadership:
     `LeadershipLost`.
     """
 
-    def __init__(self, election: "AsyncDistributedLeaderElection", timeout: float | None) -> None:
+    def __init__(self, election: AsyncDistributedLeaderElection, timeout: float | None) -> None:
         self._election = election
         self._timeout = timeout
         self._candidacy: AsyncCandidacy | None = None
@@ -135,7 +137,7 @@ class AsyncLeadership:
         candidacy = self._candidacy
         return candidacy is not None and candidacy.epoch == self._epoch and candidacy.is_leader_locally()
 
-    async def __aenter__(self) -> "AsyncLeadership":
+    async def __aenter__(self) -> AsyncLeadership:
         """Wait to be elected.
 
         Raises:

@@ -2,10 +2,11 @@
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, NamedTuple, SupportsFloat
+from typing import NamedTuple, SupportsFloat
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_int, fraction, short_repr
+from coord_core.client.core import Core
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle
 from coord_core.client.session.session import CallId
@@ -20,9 +21,6 @@ from coord_core.protocol.limiters import (
     RateGranted,
     RateRefused,
 )
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 #: A rate is rounded to the nearest fraction with at most this denominator: 1/3 a second is exact.
 _DENOMINATOR_MAX = 1_000_000
@@ -70,7 +68,7 @@ class AsyncRateLimiter(Handle):
 
     burst: int
 
-    def __init__(self, client: "Core", path: str, rate: SupportsFloat, burst: IntLike | None) -> None:
+    def __init__(self, client: Core, path: str, rate: SupportsFloat, burst: IntLike | None) -> None:
         super().__init__(client, path)
         self._permits, self._per_ms, self.burst = parse_rate(rate, burst)
         # The calls of `acquire` that may wait, and have no answer yet.

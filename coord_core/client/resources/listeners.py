@@ -10,7 +10,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from coord_core.client.arguments import check_not_deferred, is_coroutine_function
 from coord_core.client.runtime.callbacks import CallbackThread
@@ -18,10 +18,9 @@ from coord_core.client.runtime.nested_calls import Activity, Blocked
 
 logger = logging.getLogger("coord.client")
 
-T = TypeVar("T")
 
 #: A function or coroutine function with one argument.
-Listener: TypeAlias = Callable[[T], object]
+type Listener[T] = Callable[[T], object]
 
 _in_listener: ContextVar[bool] = ContextVar("coord_inside_listener", default=False)
 
@@ -45,7 +44,7 @@ async def _await_listener(listener: Callable[..., Any], *arguments: object) -> b
     try:
         await listener(*arguments)
         return True
-    except (Exception, SystemExit):  # an error in the application must not end the stream, or the blocking client's loop
+    except Exception, SystemExit:  # an error in the application must not end the stream, or the blocking client's loop
         logger.exception("a listener raised")
         return False
     finally:

@@ -6,7 +6,6 @@ it holds the lock, and holds it until it was released as often.
 
 import asyncio
 from collections.abc import Hashable, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -22,6 +21,7 @@ from coord_core.client.arguments import (
     text,
     warn_if_truncated,
 )
+from coord_core.client.core import Core
 from coord_core.client.forms import finishes
 from coord_core.client.resources.attempt import DONE_SUFFIX, AsyncAttempt, PeriodicRun, Run
 from coord_core.client.resources.catalog import made_by
@@ -50,9 +50,6 @@ from coord_core.protocol.locks import (
 )
 from coord_core.protocol.unions import Answer, Change
 from coord_core.types import FencingToken, LogIndex
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 __all__ = ["AsyncDistributedLock", "AsyncGrant"]
 
@@ -83,7 +80,7 @@ class AsyncDistributedLock(AsyncLockHandle):
 
     def __init__(
         self,
-        client: "Core",
+        client: Core,
         path: str,
         owner: Owner,
         *,
@@ -440,7 +437,7 @@ class AsyncDistributedLock(AsyncLockHandle):
         """
         return (await self._client.lock_state(self.path, 0)).closed
 
-    def watch(self) -> "AsyncWatch[LockParty | None]":
+    def watch(self) -> AsyncWatch[LockParty | None]:
         """Iterate over the holders of the lock, starting with the current one.
 
             async with client.lock("/jobs/nightly").watch() as holders:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain, takewhile
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Self, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, get_args
 
 import msgspec
 
@@ -30,6 +30,7 @@ from coord_core.client.arguments import (
     no_generator_function,
     short_repr,
 )
+from coord_core.client.core import Core
 from coord_core.client.lock_habits import GRANT_ATTRIBUTES, HANDLE_ATTRIBUTES, missing_attribute
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.handle import Handle
@@ -58,19 +59,14 @@ from coord_core.protocol.semaphores import SemaphoreAcquire, SemaphoreParty, Sem
 from coord_core.protocol.unions import Acquiring, Holding, Releasing, Result
 from coord_core.types import AttachmentId, FencingToken, SessionId
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
 logger = logging.getLogger("coord.client")
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-Party: TypeAlias = LockParty | SemaphoreParty | ReadWriteParty
+type Party = LockParty | SemaphoreParty | ReadWriteParty
 #: A function that queries the cluster for the holder of a fencing token; it returns None if there is none.
-HolderQuery: TypeAlias = Callable[[FencingToken], Awaitable[Party | None]]
+type HolderQuery = Callable[[FencingToken], Awaitable[Party | None]]
 #: Releases a grant at the end of a `with` block, which may have raised an error.
-GrantReleaser: TypeAlias = Callable[["AsyncGrant", BaseException | None], Awaitable[None]]
+type GrantReleaser = Callable[[AsyncGrant, BaseException | None], Awaitable[None]]
 
 # A set lookup is faster than `isinstance` with a union.
 _GRANT_TYPES = frozenset(get_args(Holding))
@@ -107,7 +103,7 @@ class AsyncGrant:
     token: FencingToken
     session_id: SessionId
     attachment_id: AttachmentId
-    _client: "Core" = field(repr=False, compare=False)
+    _client: Core = field(repr=False, compare=False)
     #: Queries the current holder of the lock.  The name is released, as an argument of the constructor.
     _ask: HolderQuery = field(repr=False, compare=False)
     #: The handle's function that releases this grant at the end of a `with` block.
@@ -153,7 +149,7 @@ class AsyncGrant:
         if holder is None or (holder.token, holder.session, holder.attachment) != (self.token, self.session_id, self.attachment_id):
             raise _not_held_error(self.path, self.token)
 
-    async def __aenter__(self) -> "AsyncGrant":
+    async def __aenter__(self) -> AsyncGrant:
         self._start_work(callers.caller())
         return self
 
@@ -231,7 +227,7 @@ class HeldGrants(dict[Hashable, HeldGrant]):
 
     __slots__ = ("_by_caller", "_by_token", "client")
 
-    def __init__(self, client: "Core") -> None:
+    def __init__(self, client: Core) -> None:
         self.client = client
         # This holds the grants that a helper task acquired on behalf of another task, as happens with `asyncio.wait_for`. The outer
         # key is the task that called `acquire`, and the inner key is the helper task.
@@ -295,7 +291,7 @@ class AsyncLockHandle(Handle, ABC):
     # (`_drop_former_grants`).  A reentrant handle must be released first, as after any lost session.
     _KEPT_FOR_SUCCESSOR = ("_held", "_depth")
 
-    def __init__(self, client: "Core", path: str, owner: Owner, timeout: Seconds | None = None, *, reentrant: bool = False) -> None:
+    def __init__(self, client: Core, path: str, owner: Owner, timeout: Seconds | None = None, *, reentrant: bool = False) -> None:
         """`timeout`: for a `with` statement. `reentrant`: all tasks share the handle's grant."""
         super().__init__(client, path)
         self._reentrant = check_bool("reentrant", reentrant)
@@ -368,7 +364,7 @@ class AsyncLockHandle(Handle, ABC):
         for call in self._acquiring.values():
             self._client.driver().cancel(call)
 
-    def guards(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    def guards[**P, T](self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
         """Decorate a coroutine function: each call acquires first, and releases at its end.
 
             @client.lock("/jobs/nightly").guards
@@ -591,7 +587,7 @@ class AsyncLockHandle(Handle, ABC):
                 raise meaning from error
             raise
 
-    def _log_failure(self, driver: Driver, grant: AsyncGrant, turn: Turn, answer: "asyncio.Future[object]") -> None:
+    def _log_failure(self, driver: Driver, grant: AsyncGrant, turn: Turn, answer: asyncio.Future[object]) -> None:
         """Log the failure of a release for which no caller waits.
 
         The end of the session, if the client is closed, is no failure.

@@ -7,11 +7,12 @@ key is *called*: the lot's consumer gets it.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import Data, IntLike, ResourcePath, Seconds, check_bool, check_int, check_limit, text
+from coord_core.client.core import Core
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.consumer_group import Claim, Position, Sharing, record_claim, release_of
@@ -45,9 +46,6 @@ from coord_core.protocol.semaphores import PERMITS_MAX
 from coord_core.protocol.topics import Claimed, Committed, TopicRecord
 from coord_core.protocol.unions import Answer, Operation
 from coord_core.types import TopicNumber
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 #: Number of parked messages per fetch. It is small, because a key's next message waits until the previous one is committed, and
 #: fetched messages may be redelivered.
@@ -193,7 +191,7 @@ class AsyncParkingLot(Handle):
         LimitExceeded: A message is too large, or too much work waits.
     """
 
-    def __init__(self, client: "Core", path: str, owner: Owner) -> None:
+    def __init__(self, client: Core, path: str, owner: Owner) -> None:
         super().__init__(client, path)
         self._owner = owner
         self._key = self._full_path, ""

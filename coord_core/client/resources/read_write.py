@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_limit
+from coord_core.client.core import Core
 from coord_core.client.forms import finishes
 from coord_core.client.lock_habits import READ_WRITE_ATTRIBUTES, missing_attribute
 from coord_core.client.resources.catalog import made_by
@@ -26,9 +27,6 @@ from coord_core.protocol.read_write import (
 )
 from coord_core.types import FencingToken
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
 
 @made_by("read_write_lock", kind="read-write lock")
 class AsyncReadWriteLock(Handle):
@@ -45,7 +43,7 @@ class AsyncReadWriteLock(Handle):
     Made by `AsyncClient.read_write_lock`.
     """
 
-    def __init__(self, client: "Core", path: str, owner: Owner) -> None:
+    def __init__(self, client: Core, path: str, owner: Owner) -> None:
         super().__init__(client, path)
         self._owner = owner
 
@@ -58,12 +56,12 @@ class AsyncReadWriteLock(Handle):
             return missing_attribute(self, name, READ_WRITE_ATTRIBUTES)
 
     @makes_handle
-    def read(self) -> "AsyncReadWriteHandle":
+    def read(self) -> AsyncReadWriteHandle:
         """Return a handle for one reader: `async with lock.read():`."""
         return AsyncReadWriteHandle(self._client, self.path, self._owner, writes=False)
 
     @makes_handle
-    def write(self) -> "AsyncReadWriteHandle":
+    def write(self) -> AsyncReadWriteHandle:
         """Return a handle for one writer: `async with lock.write() as grant:`."""
         return AsyncReadWriteHandle(self._client, self.path, self._owner, writes=True)
 
@@ -87,7 +85,7 @@ class _ReadWriteGrants(HeldGrants):
 
     __slots__ = ("_jobs", "_path", "_writes")
 
-    def __init__(self, client: "Core", path: str, *, writes: bool) -> None:
+    def __init__(self, client: Core, path: str, *, writes: bool) -> None:
         super().__init__(client)
         self._path, self._writes = path, writes
         self._jobs: dict[FencingToken, Hashable] = {}
@@ -122,7 +120,7 @@ class AsyncReadWriteHandle(AsyncLockHandle):
 
     writes: bool
 
-    def __init__(self, client: "Core", path: str, owner: Owner, *, writes: bool) -> None:
+    def __init__(self, client: Core, path: str, owner: Owner, *, writes: bool) -> None:
         super().__init__(client, path, owner)
         self.writes = writes
         self._held = _ReadWriteGrants(self._core, self._full_path, writes=writes)

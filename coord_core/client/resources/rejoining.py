@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -23,8 +22,6 @@ from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.groups import GroupJoin, GroupLeave, GroupUpdate
 from coord_core.protocol.streams import Joined
 from coord_core.types import MemberId
-
-T = TypeVar("T")
 
 #: How often a member asks whether its old entry has left the group.  That takes at most a TTL.
 POLL_INTERVAL_S = 1.0
@@ -66,7 +63,7 @@ class Rejoiner:
             self._updating.cancel()
             self._updating = None
 
-    async def _retry(self, problem: str, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, problem: str, attempt: Callable[[], Awaitable[T]]) -> T:
         retries = Retries(f"this process {problem} {self._group.path}")
         while True:
             try:
@@ -80,7 +77,7 @@ class Rejoiner:
             return False
         try:
             await self._write_metadata(MemberId(feed.subscription))
-        except (NotHolder, WrongType):
+        except NotHolder, WrongType:
             return True
         except PermissionDenied:
             return False

@@ -11,10 +11,11 @@ import contextvars
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any
 
 from coord_core.client import arguments
 from coord_core.client.arguments import Seconds, check_bool, is_coroutine_function, text, timeout_seconds
+from coord_core.client.core import Core
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.handle import Handle
@@ -42,15 +43,12 @@ from coord_core.protocol.results import NotGranted
 from coord_core.system.clocks import clock
 from coord_core.types import MemberId, WorkId
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
 logger = logging.getLogger("coord.client")
 
 KIND = "work"
 
 #: A function or coroutine function, by the name under which it is called.
-Callbacks: TypeAlias = Mapping[str, Callable[..., Any]]
+type Callbacks = Mapping[str, Callable[..., Any]]
 
 #: Maximum number of concurrent calls per member; further calls wait in the cluster. Plain functions always run one after the other.
 RUNNING_MAX = 16
@@ -79,7 +77,7 @@ class AsyncRemoteMember(Handle):
 
     member: MemberId
 
-    def __init__(self, client: "Core", path: str, member: MemberId) -> None:
+    def __init__(self, client: Core, path: str, member: MemberId) -> None:
         super().__init__(client, path)
         self.member = member
 
@@ -118,7 +116,7 @@ class AsyncRemoteMember(Handle):
         return _decode_result(await _outcome_of_call(wait.run(operation, self._full_path), name, left), name)
 
     @undone_by("cancel")
-    async def schedule(self, delay: Seconds, name: str, *args: Any, retry: bool = False) -> "AsyncScheduledWork":
+    async def schedule(self, delay: Seconds, name: str, *args: Any, retry: bool = False) -> AsyncScheduledWork:
         """Call a function of the member after a delay; return when the call is stored.
 
             group = client.group("/workers")
@@ -200,7 +198,7 @@ class AsyncScheduledWork:
     # The last request for the result, until a caller has got its answer.
     _request: _ResultRequest | None = None
 
-    def __init__(self, client: "Core", path: str, work: WorkId, name: str) -> None:
+    def __init__(self, client: Core, path: str, work: WorkId, name: str) -> None:
         self.path = path
         self.work = work
         self._client = client
@@ -324,7 +322,7 @@ class AsyncScheduledWork:
 class Callee:
     """Runs the calls that a member receives, until its membership ends."""
 
-    def __init__(self, client: "Core", full_path: str, member: MemberId, callbacks: Callbacks) -> None:
+    def __init__(self, client: Core, full_path: str, member: MemberId, callbacks: Callbacks) -> None:
         self._client = client
         self._full_path = full_path
         self._member = member
@@ -438,7 +436,7 @@ def _says_not_begun(error: NotFound) -> bool:
     return "member" in error.details or error.message.endswith(" was cancelled")
 
 
-def _occupies_slot(running: "tuple[Activity, asyncio.Task[None]]") -> bool:
+def _occupies_slot(running: tuple[Activity, asyncio.Task[None]]) -> bool:
     """Whether a call runs or is about to, and waits neither for other functions nor for its turn on the callback thread."""
     activity = running[0]
     return not activity.waits and (activity.may_overtake or activity.is_running)

@@ -4,10 +4,10 @@ As with locks, a semaphore object is a handle, and each task that uses it is a h
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Order, Seconds, check_bool, check_int, check_limit, sort_key, warn_if_truncated
+from coord_core.client.core import Core
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, dismissed_error
@@ -22,9 +22,6 @@ from coord_core.protocol.semaphores import (
     SemaphoreState,
 )
 from coord_core.types import FencingToken
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 
 @made_by("semaphore")
@@ -50,7 +47,7 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
 
     def __init__(
         self,
-        client: "Core",
+        client: Core,
         path: str,
         limit: IntLike,
         permits: IntLike,

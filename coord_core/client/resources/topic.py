@@ -9,7 +9,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coord_core.aliases import released_names
 from coord_core.client import arguments
@@ -27,6 +27,7 @@ from coord_core.client.arguments import (
     text,
     timeout_seconds,
 )
+from coord_core.client.core import Core
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.consumer_group import Claim as Claim
@@ -80,9 +81,6 @@ from coord_core.protocol.unions import Answer, Operation
 from coord_core.system.clocks import clock_ms
 from coord_core.types import FencingToken, TopicNumber
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
 logger = logging.getLogger("coord.client")
 
 #: Number of messages per fetch. It is smaller for a consumer group, whose messages may be redelivered.
@@ -123,7 +121,7 @@ class AsyncDistributedTopic(Handle):
 
     consistency: Consistency
 
-    def __init__(self, client: "Core", path: str, owner: Owner, consistency: Consistency = Consistency.ASYNCHRONOUS) -> None:
+    def __init__(self, client: Core, path: str, owner: Owner, consistency: Consistency = Consistency.ASYNCHRONOUS) -> None:
         super().__init__(client, path)
         self.consistency = consistency
         self._owner = owner
@@ -132,7 +130,7 @@ class AsyncDistributedTopic(Handle):
         return f"<{type(self).__name__} {self.path}>"
 
     @makes_handle
-    def with_consistency(self, consistency: Consistency) -> "AsyncDistributedTopic":
+    def with_consistency(self, consistency: Consistency) -> AsyncDistributedTopic:
         """Return a handle of the same topic whose `publish` returns as `consistency` says."""
         try:
             chosen = Consistency(consistency)

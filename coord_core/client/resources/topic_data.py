@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from coord_core.aliases import released_names
 from coord_core.client import arguments
@@ -28,7 +28,7 @@ from coord_core.protocol.topics import (
 from coord_core.types import LogIndex
 
 #: Where to start reading: "earliest", "latest", an offset, an age, or a time.
-From: TypeAlias = str | IntLike | timedelta | datetime
+type From = str | IntLike | timedelta | datetime
 
 #: A greater age has the same effect, but a `datetime` may not be able to express it.
 _AGE_MAX = timedelta(days=365_000)
@@ -161,7 +161,7 @@ class TopicListed:
     groups: int
 
     @classmethod
-    def _of(cls, found: TopicSummary, namespace: str) -> "TopicListed":
+    def _of(cls, found: TopicSummary, namespace: str) -> TopicListed:
         path = found.path.removeprefix(namespace)
         return cls(path, found.topic, found.earliest, found.end, found.bytes, found.groups)
 
@@ -207,7 +207,7 @@ def _age_of(moment: datetime) -> timedelta:
     """Subtract in UTC: within one time zone, Python ignores changes of daylight saving time."""
     try:
         return datetime.now(UTC) - moment.astimezone(UTC)
-    except (OverflowError, ValueError):  # near `datetime.min` or `datetime.max`
+    except OverflowError, ValueError:  # near `datetime.min` or `datetime.max`
         return datetime.now(moment.tzinfo) - moment
 
 

@@ -1,10 +1,11 @@
 """A small replicated value with a version: `AsyncDistributedValue`. `blocking.value` has the blocking form."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from coord_core.client import arguments
 from coord_core.client.arguments import Data, IntLike, ResourcePath, Seconds, check_int
+from coord_core.client.core import Core
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle
 from coord_core.client.resources.watch import AsyncWatch
@@ -21,9 +22,6 @@ from coord_core.protocol.values import (
     ValueWritten,
 )
 from coord_core.types import LogIndex
-
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
 
 KIND = "value"
 
@@ -64,7 +62,7 @@ class AsyncDistributedValue(Handle):
         LimitExceeded: The value is larger than 256 KiB, or there are too many values.
     """
 
-    def __init__(self, client: "Core", path: str) -> None:
+    def __init__(self, client: Core, path: str) -> None:
         super().__init__(client, path)
 
     def __repr__(self) -> str:
@@ -145,7 +143,7 @@ class AsyncDistributedValue(Handle):
             version = present
         return version != 0
 
-    def watch(self) -> "AsyncWatch[Versioned | None]":
+    def watch(self) -> AsyncWatch[Versioned | None]:
         """Iterate over the values after each change, starting with the current one.
 
             async with client.value("/settings/mode").watch() as changes:

@@ -8,9 +8,10 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import Protocol
 
 from coord_core.aliases import released_names
+from coord_core.client.core import Core
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.retries import OUTAGE_ERRORS, Retries
 from coord_core.client.runtime.nested_calls import Blocked
@@ -19,19 +20,14 @@ from coord_core.errors import CoordError, LostError, SessionClosed
 from coord_core.protocol.unions import Answer, Change
 from coord_core.types import LogIndex
 
-if TYPE_CHECKING:
-    from coord_core.client.core import Core
-
 logger = logging.getLogger("coord.client")
 
-E = TypeVar("E", covariant=True)
-T = TypeVar("T")
 
 #: Pause before subscribing again, after a session was lost or no node answered.
 _RETRY_DELAY_S = 0.2
 
 
-class View(Protocol[E]):
+class View[E](Protocol):
     """Turns the records of a resource into the items of a watch. It remembers the last state that it returned."""
 
     def state(self, state: Answer, revision: LogIndex) -> Iterable[E]:
@@ -42,7 +38,7 @@ class View(Protocol[E]):
 
 
 @released_names("end")
-class AsyncWatch(Generic[T]):
+class AsyncWatch[T]:
     """The changes of one resource, as an iterator.
 
         async with client.value("/settings/mode").watch() as changes:
@@ -58,7 +54,7 @@ class AsyncWatch(Generic[T]):
     `break`. `async with` closes it at once.
     """
 
-    def __init__(self, client: "Core", kind: str, path: str, view: View[T], *, is_awaited: bool = False) -> None:
+    def __init__(self, client: Core, kind: str, path: str, view: View[T], *, is_awaited: bool = False) -> None:
         # Whether other clients' calls, such as `join`, wait until the reader has processed each change.
         self._is_awaited = is_awaited
         self._client: Core = getattr(client, "_core", client)  # the released constructor takes an `AsyncClient`, too
@@ -90,7 +86,7 @@ class AsyncWatch(Generic[T]):
                 raise
             self._feed = await self._subscribe()
 
-    def __aiter__(self) -> "AsyncWatch[T]":
+    def __aiter__(self) -> AsyncWatch[T]:
         return self
 
     async def __anext__(self) -> T:
@@ -109,7 +105,7 @@ class AsyncWatch(Generic[T]):
         self._client.check_loop()
         self._end()
 
-    async def __aenter__(self) -> "AsyncWatch[T]":
+    async def __aenter__(self) -> AsyncWatch[T]:
         await self.start()
         return self
 

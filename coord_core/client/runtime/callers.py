@@ -7,7 +7,7 @@ import threading
 import weakref
 from asyncio import Task
 from collections.abc import Callable, Coroutine, Hashable, Iterator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -16,8 +16,6 @@ from coord_core.client.tricks import frames
 from coord_core.client.tricks.coroutines import CoroutineFunctions, mark_coroutine_function
 from coord_core.client.tricks.frames import Stack
 from coord_core.system.greenlets import current_greenlet, patched_by
-
-F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, object]])
 
 
 class CallSite(msgspec.Struct, frozen=True):
@@ -51,7 +49,7 @@ _calling_task: contextvars.ContextVar[weakref.ref[Task[Any]] | None] = contextva
 _recording_methods = CoroutineFunctions()
 
 
-def records_caller(method: F) -> F:
+def records_caller[F: Callable[..., Coroutine[Any, Any, object]]](method: F) -> F:
     """Decorate a coroutine method of a handle, so that `maker` knows which task has called it if another task runs the call.
 
     `asyncio.wait_for` runs a call in a task of its own before Python 3.12, and `asyncio.create_task` always does.

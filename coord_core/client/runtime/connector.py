@@ -27,7 +27,7 @@ logger = logging.getLogger("coord.client")
 class ServerConnection(asyncio.Protocol):
     """One connection to a node: decodes frames into messages."""
 
-    def __init__(self, connector: "Connector", address: str, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, connector: Connector, address: str, tls: ssl.SSLContext | None) -> None:
         self._connector = connector
         self.address = address
         self.tls = tls

@@ -10,7 +10,7 @@ import random
 import weakref
 from _thread import get_ident
 from collections.abc import Callable, Hashable
-from typing import Any, TypeAlias
+from typing import Any
 
 from coord_core.client.lock_habits import HabitWarnings
 from coord_core.client.runtime.address_resolver import AddressResolver
@@ -55,7 +55,7 @@ logger = logging.getLogger("coord.client")
 Lease = Callable[[], float | None]
 
 #: A function that returns the operation to release a consumer group that was just acquired; None if the group must be kept.
-ReleaseOf: TypeAlias = Callable[[Claimed], Operation | None]
+type ReleaseOf = Callable[[Claimed], Operation | None]
 
 #: While there is traffic, the timer fires within this time.  A new timeout can fire up to this much late.
 BUSY_TICK_MS = 50
@@ -161,7 +161,7 @@ class Driver:
 
     def call(
         self, operation: Operation, order: Hashable | None = None, *, can_wait: bool = False
-    ) -> "tuple[CallId, asyncio.Future[Any]]":
+    ) -> tuple[CallId, asyncio.Future[Any]]:
         """Submit an operation; the future gets its result or error. `can_wait`: see `Submit`."""
         self.check_loop()
         return self.submit(operation, order, can_wait=can_wait)
@@ -192,27 +192,27 @@ class Driver:
         can_wait: bool = False,
         caller: Hashable | None = None,
         within: tuple[int, ...] = (),
-    ) -> "tuple[CallId, asyncio.Future[Any]]":
+    ) -> tuple[CallId, asyncio.Future[Any]]:
         """`call`, for callers that have called `check_loop` before. `caller`: see `Request`."""
         call = self.session.call(operation, None, order=order, can_wait=can_wait, caller=caller, within=within)
         future = self._futures[call] = self.loop.create_future()
         self._flush_soon()
         return call, future
 
-    def ask(self, query: Query, order: Hashable | None = None, *, timeout_ms: int | None = None) -> "asyncio.Future[Any]":
+    def ask(self, query: Query, order: Hashable | None = None, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
         self.check_loop()
         return self._create_future(self.session.ask(query, None, order=order, timeout_ms=timeout_ms))
 
-    def command(self, command: Command) -> "asyncio.Future[Any]":
+    def command(self, command: Command) -> asyncio.Future[Any]:
         return self.start(command)[1]
 
-    def start(self, command: Command, *, timeout_ms: int | None = None) -> "tuple[CallId, asyncio.Future[Any]]":
+    def start(self, command: Command, *, timeout_ms: int | None = None) -> tuple[CallId, asyncio.Future[Any]]:
         """Submit a command that `cancel` can end, so that it is not sent again."""
         self.check_loop()
         call = self.session.command(command, None, timeout_ms=timeout_ms)
         return call, self._create_future(call)
 
-    def renew(self, session: SessionId, generation: int, *, timeout_ms: int | None = None) -> "asyncio.Future[Any]":
+    def renew(self, session: SessionId, generation: int, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
         """Renew the lease of a session that is not the client's own: see `ClientSession.renew`."""
         self.check_loop()
         return self._create_future(self.session.renew(session, generation, None, timeout_ms=timeout_ms))
@@ -278,7 +278,7 @@ class Driver:
         self.session.recall(call)
         self._flush_soon()
 
-    def withdraw(self, call: CallId, future: "asyncio.Future[Any]", path: str, release: ReleaseOf | None = None) -> object:
+    def withdraw(self, call: CallId, future: asyncio.Future[Any], path: str, release: ReleaseOf | None = None) -> object:
         """Clean up after a cancelled caller: leave the queue, or release a grant that has arrived. `release`: see `ReleaseOf`.
 
         Returns the outcome that the caller has missed, if any.
@@ -316,7 +316,7 @@ class Driver:
             self._turn = Turn()
         return self._turn
 
-    def _create_future(self, call: CallId) -> "asyncio.Future[Any]":
+    def _create_future(self, call: CallId) -> asyncio.Future[Any]:
         future = self._futures[call] = self.loop.create_future()
         self._flush_soon()
         return future

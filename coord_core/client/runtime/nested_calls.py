@@ -13,7 +13,7 @@ import logging
 import threading
 from collections.abc import Callable, Hashable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, Self
 
 from coord_core.client.runtime.callers import caller
 from coord_core.client.tricks import frames
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger("coord.client")
 
 #: The subscriptions and remote calls that a function blocks, each as (cluster id, number).
-Blocked: TypeAlias = tuple[tuple[str, int], ...]
+type Blocked = tuple[tuple[str, int], ...]
 
 #: Maximum number of waiting handlers that a bus message lists; the latest ones are kept.
 _HANDLERS_MAX = 1_024
 
-_current_callback_run: ContextVar["Activity | None"] = ContextVar("coord_activity", default=None)
+_current_callback_run: ContextVar[Activity | None] = ContextVar("coord_activity", default=None)
 #: Whether the thread that calls `next` on a blocking iterator will also process the item.
 _caller_processes_item: ContextVar[bool] = ContextVar("coord_processes_item", default=True)
 
@@ -92,7 +92,7 @@ class Wait:
 
     __slots__ = ("_activity", "_driver", "blocked")
 
-    def __init__(self, driver: "Driver") -> None:
+    def __init__(self, driver: Driver) -> None:
         self._driver, self._activity = driver, current()
         blocked = () if self._activity is None else self._activity.blocked
         if driver.iterated:
@@ -130,6 +130,6 @@ class Wait:
         return result
 
 
-async def announce(driver: "Driver", operation: Operation, path: str, wait_ms: int) -> Any:
+async def announce(driver: Driver, operation: Operation, path: str, wait_ms: int) -> Any:
     """Carry out an operation that waits for subscribers, unless `wait_ms` is 0."""
     return await (Wait(driver).run(operation, path) if wait_ms else driver.run(operation, path))

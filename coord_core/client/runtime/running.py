@@ -9,7 +9,7 @@ import contextlib
 import logging
 import operator
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -21,9 +21,9 @@ logger = logging.getLogger("coord.client")
 _decode = msgspec.msgpack.decode
 
 #: A function that submits a job to the thread of a plain function; None for a coroutine function.
-Submit: TypeAlias = Callable[[Callable[[], object], Activity], None] | None
+type Submit = Callable[[Callable[[], object], Activity], None] | None
 #: The result of a function, or its exception.
-_Outcome: TypeAlias = tuple[Any, BaseException | None]
+type _Outcome = tuple[Any, BaseException | None]
 
 
 def _to_builtin_type(value: Any) -> Any:
@@ -125,7 +125,7 @@ async def _call_function(function: Callable[..., Any], arguments: list[Any], sub
     return result
 
 
-def _set_outcome(done: "asyncio.Future[_Outcome]", outcome: _Outcome) -> None:
+def _set_outcome(done: asyncio.Future[_Outcome], outcome: _Outcome) -> None:
     if not done.done():
         done.set_result(outcome)
 

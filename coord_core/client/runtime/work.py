@@ -22,7 +22,7 @@ _LISTED_PATHS_MAX = 3
 
 
 #: The `ThreadJobs` to which the current task, and the threads that it starts, belong.
-_current_thread_jobs: ContextVar["ThreadJobs | None"] = ContextVar("coord_threads", default=None)
+_current_thread_jobs: ContextVar[ThreadJobs | None] = ContextVar("coord_threads", default=None)
 
 
 class ThreadJobs:
@@ -77,7 +77,7 @@ class RunningWork:
             reference = callers.weak_key_of(holder)
             notes.remove(reference if reference in notes else notes[0])
 
-    def add_until(self, key: Hashable, path: str, end: "asyncio.Future[Any]") -> None:
+    def add_until(self, key: Hashable, path: str, end: asyncio.Future[Any]) -> None:
         """Count work as running until a future is done."""
         self.add(key, path)
         end.add_done_callback(lambda _: self.discard(key))

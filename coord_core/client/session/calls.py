@@ -17,7 +17,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import count, islice, takewhile
-from typing import Any, TypeAlias, cast, get_args
+from typing import Any, cast, get_args
 
 from msgspec.structs import replace
 
@@ -48,7 +48,7 @@ from coord_core.protocol.unions import FREEING, Announcing, Answer, Call, Operat
 from coord_core.protocol.values import ValueConflict
 from coord_core.types import AttachmentId, RequestNumber, SessionId
 
-Outcome: TypeAlias = Result | Answer | KeptAlive | CoordError
+Outcome = Result | Answer | KeptAlive | CoordError
 
 # These are sets for speed: an `isinstance` check that fails takes six times as long on a Struct as a set lookup, and much longer on
 # a union.
@@ -70,7 +70,7 @@ _SPAN_WITHOUT_RANGES = WINDOW_REQUESTS_MAX // 2
 _UNMERGED_ANSWERED_MAX = 1_024
 
 #: When a call times out. Sorted by time, then by call.
-_Deadline: TypeAlias = tuple[int, CallId]
+type _Deadline = tuple[int, CallId]
 
 
 class Calls:

@@ -3,17 +3,17 @@
 from collections import OrderedDict
 from collections.abc import Hashable
 from enum import Enum
-from typing import Any, NewType, TypeAlias
+from typing import Any, NewType
 
 import msgspec
 
 from coord_core.protocol.unions import FREEING, Command, Operation, Query
 from coord_core.types import AttachmentId, LogIndex, RequestNumber, SessionId
 
-Ranges: TypeAlias = tuple[tuple[int, int], ...]
+Ranges = tuple[tuple[int, int], ...]
 
 #: A request, and the command or query to send for it.
-Due: TypeAlias = "tuple[Request, Any]"
+type Due = tuple[Request, Any]
 
 #: Identifies a call of one `ClientSession` to its driver. Never reused.
 CallId = NewType("CallId", int)
@@ -82,7 +82,7 @@ class Request(msgspec.Struct, eq=False):  # A class with `__init__` takes twice 
     #: Whether the call has waited in an earlier session.
     is_resumed: bool = False
     #: For a Cancel: the request that it withdraws.
-    target: "Request | None" = None
+    target: Request | None = None
 
     @property
     def urgent(self) -> bool:
@@ -91,4 +91,4 @@ class Request(msgspec.Struct, eq=False):  # A class with `__init__` takes twice 
 
 
 #: A FIFO queue of requests, by call id. Any request can be removed in constant time.
-Queue: TypeAlias = OrderedDict[CallId, Request]
+Queue = OrderedDict[CallId, Request]

@@ -5,13 +5,12 @@ long as one of these can still arrive.
 """
 
 from collections.abc import Hashable, Iterable
-from typing import TypeAlias
 
 from coord_core.protocol.revocations import Revocation
 from coord_core.types import CandidateId, FencingToken, LogIndex
 
 #: The path of a grant, and its fencing token.
-GrantKey: TypeAlias = tuple[str, FencingToken]
+type GrantKey = tuple[str, FencingToken]
 
 
 class Revocations:

@@ -5,7 +5,6 @@ record is acknowledged when the application has processed it. Subscriptions end 
 """
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from coord_core.errors import LostError, SubscriptionLost
 from coord_core.protocol.messages import Acknowledge, ClientMessage, Follow, NotSubscribed, Records, Resync
@@ -28,7 +27,7 @@ class SubscriptionEnded:
     error: LostError
 
 
-Delivery: TypeAlias = Record | StateDelivered | SubscriptionEnded
+Delivery = Record | StateDelivered | SubscriptionEnded
 
 
 class _SubscriptionState:

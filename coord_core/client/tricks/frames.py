@@ -6,12 +6,11 @@ import traceback
 from collections.abc import Hashable, Iterable, Iterator
 from opcode import opmap
 from types import CodeType, FrameType
-from typing import TypeAlias
 
 from coord_core.client.tricks.thread_stacks import read_stacks
 
 #: The code and the current instruction of each function that runs on a thread, the innermost first.
-Stack: TypeAlias = list[tuple[CodeType, int]]
+Stack = list[tuple[CodeType, int]]
 
 #: The function in which a `ThreadPoolExecutor` runs each job.
 _RUN_JOB_FUNCTION_NAME = "_WorkItem.run"

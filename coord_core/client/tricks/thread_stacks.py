@@ -13,18 +13,15 @@ import gc
 import sys
 from collections.abc import Callable, Mapping
 from types import FrameType
-from typing import TypeVar
 
 from coord_core.system import forks
-
-T = TypeVar("T")
 
 _active_stack_readers: set[object] = set()
 #: True if this module has turned the garbage collector off. It stays False if the program has done so.
 _is_gc_paused = False
 
 
-def read_stacks(read: Callable[[Mapping[int, FrameType]], T]) -> T:
+def read_stacks[T](read: Callable[[Mapping[int, FrameType]], T]) -> T:
     """Call `read` with the innermost frame of each thread, by the thread's number.  It must not keep a frame."""
     global _is_gc_paused
     reader = object()

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Concatenate, Protocol, cast
 
 from coord_core.errors import SessionClosed
 
@@ -28,10 +28,8 @@ INTERRUPTIONS = (asyncio.CancelledError, KeyboardInterrupt)
 #: From Python 3.15 on, an `ExitStack` gets `__exit__` in the same way as a `with` statement, so the two cannot be told apart.
 _STACKS_LOOK_LIKE_STATEMENTS = sys.version_info >= (3, 15)
 
-M = TypeVar("M")
-R = TypeVar("R")
-Release: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
-Exit: TypeAlias = Callable[[M, type[BaseException] | None, BaseException | None, TracebackType | None], R]
+type Release = Callable[[], Coroutine[Any, Any, object]]
+type Exit[M, R] = Callable[[M, type[BaseException] | None, BaseException | None, TracebackType | None], R]
 
 
 class Runner(Protocol):
@@ -47,14 +45,14 @@ class Hold:
     # chance to raise.
     manager: object = None
     #: A weak reference to the statement's `__exit__`, which is alive while the statement runs.
-    exit: "weakref.ref[object] | None" = None
+    exit: weakref.ref[object] | None = None
     #: A value that `__enter__` stores for `__exit__`.
     result: Any = None
     _release: Release | None = None
     _is_over = False
     # A finalizer that calls `end` if `__exit__` never runs. If `__exit__` does run, the finalizer is detached, because an exception
     # from a signal handler would be lost inside a finalizer.
-    _guard: "weakref.finalize[..., object] | None" = None
+    _guard: weakref.finalize[..., object] | None = None
 
     def start(self, send: Callable[[Release], None], release: Release) -> None:
         """Register the statement's resource, which `release` releases. `send` runs a release without waiting for it."""
@@ -108,7 +106,7 @@ class _ExitAttribute:
         self._method = method
         self.__doc__ = method.__doc__
 
-    def __get__(self, manager: object, owner: type | None = None) -> "partial[Any]":
+    def __get__(self, manager: object, owner: type | None = None) -> partial[Any]:
         hold = Hold()
         hold.manager = manager
         # Use `partial` and not a Python wrapper function: the traceback of an exception in a wrapper would keep `exit_` alive.
@@ -123,7 +121,7 @@ class _ExitAttribute:
 _latest_hold = threading.local()
 
 
-def always_released(method: Callable[Concatenate[M, ...], R]) -> Exit[M, R]:
+def always_released[M, R](method: Callable[Concatenate[M, ...], R]) -> Exit[M, R]:
     """Decorate an `__exit__` that gets the `Hold` of its `with` statement as `hold`. `__enter__` gets the same from `entering`.
 
     An `__aexit__` and its `__aenter__` do, too.

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -43,8 +43,6 @@ KEY_FORM = re.compile(f"[!-~]{{1,{KEY_LENGTH_MAX}}}")
 #: Names of the URL options that are durations.  Handlers get their values in seconds.
 DURATIONS = frozenset({"ttl", "wait"})
 
-OptionsT = TypeVar("OptionsT", bound="Options")
-
 
 class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The options in the URL of a request."""
@@ -58,7 +56,7 @@ class Versioned(Protocol):
     def version(self) -> int: ...
 
 
-class Call(Generic[OptionsT]):
+class Call[OptionsT: Options]:
     """One request."""
 
     def __init__(
@@ -94,12 +92,12 @@ class Call(Generic[OptionsT]):
         agent = label or self._request.headers.get("user-agent", "")
         return Owner(host, 0, agent.encode(errors="replace")[:LABEL_BYTES_MAX].decode(errors="ignore"))
 
-    def hang_up(self, wait_s: float) -> "Waiting":
+    def hang_up(self, wait_s: float) -> Waiting:
         return Waiting(self._request, self.client, wait_s)
 
 
 #: The number of waiting requests of each client.
-_waiting_counts: "WeakKeyDictionary[AsyncClient, int]" = WeakKeyDictionary()
+_waiting_counts: WeakKeyDictionary[AsyncClient, int] = WeakKeyDictionary()
 
 
 class Waiting:
@@ -143,7 +141,7 @@ class Waiting:
             pass
 
 
-def _resolve_future(waited_for: "asyncio.Future[None]", _: object) -> None:
+def _resolve_future(waited_for: asyncio.Future[None], _: object) -> None:
     if not waited_for.done():
         waited_for.set_result(None)
 
@@ -251,7 +249,7 @@ def _resource_name(request: Request) -> str:
     return name if name.startswith("/") else f"/{name}"
 
 
-def _parse_options(request: Request, kind: type[OptionsT]) -> OptionsT:
+def _parse_options[OptionsT: Options](request: Request, kind: type[OptionsT]) -> OptionsT:
     given = request.query_params.multi_items()
     options = dict(given)
     if len(options) < len(given):

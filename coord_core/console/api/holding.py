@@ -6,7 +6,7 @@ holders and waiters.
 
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -93,10 +93,7 @@ class SharedStatus(msgspec.Struct, frozen=True):
     waiting: Annotated[int, Meta(ge=0, description="The number of all waiters.")]
 
 
-AcquireOptionsT = TypeVar("AcquireOptionsT", bound=AcquireOptions)
-
-
-class Kind(Generic[AcquireOptionsT]):
+class Kind[AcquireOptionsT: AcquireOptions]:
     """The endpoints for one kind of resource that programs hold."""
 
     def __init__(

@@ -51,7 +51,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -125,7 +125,7 @@ _INDEX_MAX = 2**53
 clock = time.monotonic
 
 #: A future that is done when the HTTP client has disconnected or the console stops.
-HangUp: TypeAlias = "asyncio.Future[Any]"
+type HangUp = asyncio.Future[Any]
 
 
 class Lease(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -143,7 +143,7 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     #: A hash of the other fields, the cluster id and the session name.  Empty if a console of release 0.3.0 issued the lease.
     seal: bytes = b""
 
-    def sealed(self, cluster_id: str, name: str) -> "Lease":
+    def sealed(self, cluster_id: str, name: str) -> Lease:
         """Return the id for the session with this name in this cluster."""
         content = msgspec.msgpack.encode((cluster_id, name, msgspec.structs.replace(self, seal=b"")))
         return msgspec.structs.replace(self, seal=hashlib.blake2b(content, digest_size=12).digest())
@@ -152,11 +152,11 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
         return urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=").decode()
 
     @classmethod
-    def decode(cls, text: str, kind: str, path: str) -> "Lease":
+    def decode(cls, text: str, kind: str, path: str) -> Lease:
         """Raises `NoSuchLease`."""
         try:
             lease = msgspec.msgpack.decode(urlsafe_b64decode(text + "=" * (-len(text) % 4)), type=cls)
-        except (ValueError, msgspec.MsgspecError):
+        except ValueError, msgspec.MsgspecError:
             lease = None
         # In a valid lease id, `attachment` equals `session`, because only the process that opened a lease's session ever attaches
         # to it.
@@ -357,7 +357,7 @@ class Leases:
         opened: DetachedOpened = await self._driver.command(OpenDetached(name, attempt, claim.ttl_ms, claim.owner, actor))
         return name, opened
 
-    def submit(self, opened: DetachedOpened, claim: Claim, wait_ms: int) -> "tuple[CallId, asyncio.Future[Any]]":
+    def submit(self, opened: DetachedOpened, claim: Claim, wait_ms: int) -> tuple[CallId, asyncio.Future[Any]]:
         """Send the operation of a claim, or send it again."""
         call = Call(opened.session, opened.attachment, _FIRST_REQUEST, RequestNumber(0), (), claim.operation(wait_ms))
         return self._driver.start(call, timeout_ms=wait_ms + int(REQUEST_TIMEOUT_S * 1000))
@@ -377,7 +377,7 @@ class Leases:
             await self._send_command_for_waiter(
                 Call(opened.session, opened.attachment, RequestNumber(number), RequestNumber(0), answered, operation)
             )
-        except (NotFound, UnsupportedVersion):
+        except NotFound, UnsupportedVersion:
             return False
         except StaleRequest:  # A later request has set another timeout already.
             pass
@@ -668,7 +668,7 @@ def digest_path(path: str, digest: bytes) -> str:
     return path.encode()[: PATH_BYTES_MAX - len(name)].decode(errors="ignore") + name
 
 
-def _retrieve_exception(answer: "asyncio.Future[Any]") -> None:
+def _retrieve_exception(answer: asyncio.Future[Any]) -> None:
     """Retrieve the exception of an abandoned future, so that asyncio does not log it."""
     if not answer.cancelled():
         answer.exception()

@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from coord_core.client.for_plugins import core_of
 from coord_core.console.api.contents import Content, text_or_base64
-from coord_core.console.api.endpoints import Body, Call, Endpoint, Options, OptionsT, Resource
+from coord_core.console.api.endpoints import Body, Call, Endpoint, Options, Resource
 from coord_core.console.api.holding import Wait
 from coord_core.console.api.leases import REQUEST_TIMEOUT_S, Claim, Leases, clock
 from coord_core.console.api.problems import Changed, HungUp, RateLimited
@@ -29,7 +29,9 @@ IDEMPOTENCY_TTL_S = 120
 _PRECONDITION_STATUSES = (HTTPStatus.PRECONDITION_FAILED,)
 
 
-async def _make_write_sender(call: Call[OptionsT], operation: Operation) -> Callable[[Operation], Awaitable[Result]]:
+async def _make_write_sender[OptionsT: Options](
+    call: Call[OptionsT], operation: Operation
+) -> Callable[[Operation], Awaitable[Result]]:
     """Return a function that applies a request's change.  If the request has a key, see `Leases.once`."""
     if not call.key:
         return lambda attempt: core_of(call.client).driver().run(attempt, call.path)
@@ -42,7 +44,7 @@ async def _make_write_sender(call: Call[OptionsT], operation: Operation) -> Call
     return await Leases(call.client).once(claim)
 
 
-async def apply(call: Call[OptionsT], operation: Operation) -> Result:
+async def apply[OptionsT: Options](call: Call[OptionsT], operation: Operation) -> Result:
     """Apply a change.  If the request has a key, it is applied once."""
     return await (await _make_write_sender(call, operation))(operation)
 
@@ -94,7 +96,7 @@ async def delete_value(call: Call[DeleteOptions]) -> None:
     await _apply_conditionally(call, ValueDelete(call.path, call.options.version))
 
 
-async def _apply_conditionally(call: Call[OptionsT], operation: ValueSet | ValueDelete) -> Result:
+async def _apply_conditionally[OptionsT: Options](call: Call[OptionsT], operation: ValueSet | ValueDelete) -> Result:
     """Apply a change if all conditions of the request are true.  Raises `Changed`.
 
     The cluster compares with one version only.  So evaluate the headers for the current version, and change only that version.

@@ -4,7 +4,6 @@ import asyncio
 import heapq
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from starlette.routing import Route
 
@@ -19,8 +18,6 @@ from coord_core.console.visit import Health, Page, Visit, page
 from coord_core.errors import CoordError
 from coord_core.health.report import entries_behind
 from coord_core.health.verdict import FindingKind
-
-T = TypeVar("T")
 
 #: Number of queues on the first page.
 _QUEUES_SHOWN = 5
@@ -79,11 +76,11 @@ def _headline_of(health: Health, problems: Sequence[WorkProblem] | None, homes: 
     return "unknown" if problems is None or homes is None else "fine" if homes else "cluster"
 
 
-async def _result_or_none(asking: Awaitable[T]) -> T | None:
+async def _result_or_none[T](asking: Awaitable[T]) -> T | None:
     try:
         async with asyncio.timeout(REFRESH_TIMEOUT_S):
             return await asking
-    except (CoordError, TimeoutError):
+    except CoordError, TimeoutError:
         return None
 
 

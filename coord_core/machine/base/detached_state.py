@@ -49,10 +49,10 @@ class FormerProcess(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: action of the next process.
     until_ms: int | None = None
 
-    def with_deadline(self, time_ms: int) -> "FormerProcess":
+    def with_deadline(self, time_ms: int) -> FormerProcess:
         return self if self.until_ms is not None else msgspec.structs.replace(self, until_ms=time_ms + self.ttl_ms)
 
-    def merge(self, later: "FormerProcess") -> "FormerProcess":
+    def merge(self, later: FormerProcess) -> FormerProcess:
         """Merge this with a later process.  The result covers the locks and the leases of both."""
         known = self.until_ms is not None and later.until_ms is not None
         until_ms = max(self.until_ms or 0, later.until_ms or 0) if known else None
@@ -121,7 +121,7 @@ class DetachedState:
         """The cluster time at which a handed-off session ends.  None: a process is using it."""
         return None if self.held_until_ms is None else max(self.held_until_ms, self.promises.end_ms())
 
-    def is_later_than(self, other: "DetachedState | None") -> bool:
+    def is_later_than(self, other: DetachedState | None) -> bool:
         """Whether `other` is a lower attempt of the same name."""
         return other is not None and other.attempts is self.attempts and other.attempt < self.attempt
 
@@ -152,7 +152,7 @@ class DetachedState:
         return DetachedRow(*said, self.superseded, self.former, self.held_until_ms, self.inherited, self.replaced, promises)
 
     @classmethod
-    def restored(cls, row: DetachedRow) -> "DetachedState":
+    def restored(cls, row: DetachedRow) -> DetachedState:
         detached = cls(row.name, row.attempt, row.ttl_ms)
         detached.actors = list(row.actors)
         detached.superseded, detached.former, detached.held_until_ms = row.superseded, row.former, row.held_until_ms

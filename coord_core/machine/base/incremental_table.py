@@ -5,11 +5,6 @@ A plain dict of a million items takes 65 ms to grow.  If one owner can have that
 """
 
 from collections.abc import Iterator, MutableMapping
-from typing import TypeVar
-
-K = TypeVar("K", bound=int)
-OwnerKey = TypeVar("OwnerKey")
-V = TypeVar("V")
 
 #: A dict of this size grows in well under a millisecond.
 INCREMENTAL_AT = 8_192
@@ -20,7 +15,7 @@ _SHARD_MASK = _SHARDS - 1
 _RUN_BITS = 11
 
 
-class IncrementalTable(MutableMapping[K, V]):
+class IncrementalTable[K: int, V](MutableMapping[K, V]):
     """Works like a dict, but has no particular order."""
 
     __slots__ = ("_count", "_shards")
@@ -72,7 +67,7 @@ class IncrementalTable(MutableMapping[K, V]):
         raise KeyError("the table is empty")
 
 
-def put(tables: dict[OwnerKey, MutableMapping[K, V]], owner: OwnerKey, key: K, item: V) -> None:
+def put[OwnerKey, K: int, V](tables: dict[OwnerKey, MutableMapping[K, V]], owner: OwnerKey, key: K, item: V) -> None:
     """Add an item to its owner's table, and create the table if necessary."""
     items = tables.get(owner)
     if items is None:
@@ -83,7 +78,7 @@ def put(tables: dict[OwnerKey, MutableMapping[K, V]], owner: OwnerKey, key: K, i
         tables[owner] = incremental(items)
 
 
-def take(tables: dict[OwnerKey, MutableMapping[K, V]], owner: OwnerKey, key: K) -> None:
+def take[OwnerKey, K: int, V](tables: dict[OwnerKey, MutableMapping[K, V]], owner: OwnerKey, key: K) -> None:
     """Remove an item from its owner's table, and the table if it is empty."""
     items = tables[owner]
     del items[key]
@@ -91,7 +86,7 @@ def take(tables: dict[OwnerKey, MutableMapping[K, V]], owner: OwnerKey, key: K) 
         del tables[owner]
 
 
-def some(items: MutableMapping[K, V], limit: int) -> list[V]:
+def some[K: int, V](items: MutableMapping[K, V], limit: int) -> list[V]:
     """Return up to `limit` items, in an order that depends only on their keys.
 
     The type of the table must not change the order: it depends on earlier sizes, which a restored machine does not know.
@@ -107,6 +102,6 @@ def _shard_order(key: int) -> tuple[int, int]:
     return key >> _RUN_BITS & _SHARD_MASK, key
 
 
-def incremental(items: MutableMapping[K, V]) -> MutableMapping[K, V]:
+def incremental[K: int, V](items: MutableMapping[K, V]) -> MutableMapping[K, V]:
     """Return an `IncrementalTable` with the same items."""
     return IncrementalTable(items) if isinstance(items, dict) else items

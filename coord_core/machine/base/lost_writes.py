@@ -26,14 +26,14 @@ class LostWrites(msgspec.Struct, frozen=True, array_like=True):
     #: Log indexes up to this one are reserved: no command may use them.
     reserved_until: int = 0
 
-    def recorded(self, report: RecordLostWrites, index: LogIndex, waiters: int) -> "LostWrites":
+    def recorded(self, report: RecordLostWrites, index: LogIndex, waiters: int) -> LostWrites:
         """Return the state after the entry `index` with `report`, while there are `waiters` that have tokens."""
         if report.last <= self.used_until:
             return msgspec.structs.replace(self, report=report)
         used_until = max(report.last, index, self.reserved_until)
         return LostWrites(report, used_until, used_until, used_until + waiters)
 
-    def with_spare(self) -> tuple["LostWrites", FencingToken]:
+    def with_spare(self) -> tuple[LostWrites, FencingToken]:
         """Return the state after the next spare token is given out, and that token."""
         return msgspec.structs.replace(self, last_spare=self.last_spare + 1), FencingToken(self.last_spare + 1)
 

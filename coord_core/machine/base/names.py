@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from zlib import crc32
 
 from coord_core import errors
@@ -100,7 +100,7 @@ class NameCount:
         self._count -= 1
 
 
-HeldTokens: TypeAlias = tuple[FencingToken, ...] | dict[FencingToken, Any]
+type HeldTokens = tuple[FencingToken, ...] | dict[FencingToken, Any]
 
 
 class Named:
@@ -120,12 +120,10 @@ class Named:
         """The tokens of the current holders, the newest last.  Includes ended sessions that are not freed yet."""
         return ()
 
-    def holder_under(self, token: FencingToken) -> "Attachment | None":
+    def holder_under(self, token: FencingToken) -> Attachment | None:
         """Return the attachment that holds it with this token.  It may have ended, and not be freed yet."""
         return None
 
-
-N = TypeVar("N", bound=Named)
 
 #: The number of shards of the name table: a power of two.  At NAMES_MAX, a shard has 32,000 names.  Listing them or growing the
 #: shard takes at most two milliseconds.
@@ -162,7 +160,7 @@ class Names:
     def __len__(self) -> int:
         return self._count
 
-    def find(self, path: str, kind: type[N]) -> N | Failed | None:
+    def find[N: Named](self, path: str, kind: type[N]) -> N | Failed | None:
         """Return the resource.  None: the name is free.  `Failed`: the path is invalid, or bound to another type."""
         if len(path) > PATH_BYTES_MAX:
             return failures.check_path(path)
@@ -274,7 +272,7 @@ class Names:
         names = self.by_kind.get(kind)
         return names.since(start) if isinstance(names, NameIndex) else iter(())
 
-    def of_type(self, kind: type[N]) -> list[tuple[str, N]]:
+    def of_type[N: Named](self, kind: type[N]) -> list[tuple[str, N]]:
         """Return the resources of a type with their paths, in order of paths."""
         if not self.by_kind.get(kind.kind):
             return []

@@ -9,7 +9,6 @@ Rules:
 """
 
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 from coord_core.types import FencingToken
 
@@ -23,7 +22,7 @@ EVERYONE = b""
 
 #: A promise in a snapshot: the path and the token of the grant, the id of the process, and when the promise ends.  0: the
 #: row stands for the seal of that grant.
-PromiseRow: TypeAlias = tuple[str, FencingToken, bytes, int]
+PromiseRow = tuple[str, FencingToken, bytes, int]
 
 
 class Promises:

@@ -60,7 +60,7 @@ class RequestWindow:
         self.large_bytes = 0
 
     @classmethod
-    def restored(cls, row: WindowRow) -> "RequestWindow":
+    def restored(cls, row: WindowRow) -> RequestWindow:
         window = cls()
         window.forgotten = RequestRanges(row.low_water, row.ranges)
         for request, answer in row.answers:

@@ -10,7 +10,7 @@ the request new.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
@@ -21,12 +21,12 @@ from coord_core.protocol.results import Failed
 from coord_core.protocol.unions import Answer, Result
 from coord_core.types import RequestNumber
 
-OperationHandler: TypeAlias = Callable[[Attachment, RequestNumber, Any], Result | None]
-QueryHandler: TypeAlias = Callable[[Any], Answer]
+type OperationHandler = Callable[[Attachment, RequestNumber, Any], Result | None]
+type QueryHandler = Callable[[Any], Answer]
 #: Returns the state of the resource at a path, also if there is none.  `Failed`: the path has another kind of resource.
-StateOf: TypeAlias = Callable[[str], Answer]
+type StateOf = Callable[[str], Answer]
 #: Returns the row of a listing for a path and its resource.
-Lister: TypeAlias = Callable[[str, Any], ListedLock]
+type Lister = Callable[[str, Any], ListedLock]
 
 
 class Resource(Protocol):

@@ -18,7 +18,7 @@ The sections have an order (see `snapshot_format`).  A row that is written befor
 Nothing here reads a clock: a slice is a number of items, and the caller decides how long it may take.
 """
 
-from typing import Any, TypeAlias
+from typing import Any
 
 from coord_core.machine.base.names import Named, Names
 from coord_core.machine.base.resources import ResourceRegistry
@@ -28,7 +28,7 @@ from coord_core.machine.base.streams import RECORD, Streams, record_row
 from coord_core.types import LogIndex
 
 #: A buffered snapshot row: the name of its type, its contents, and its approximate size in bytes.
-_Row: TypeAlias = tuple[str, Any, int]
+type _Row = tuple[str, Any, int]
 
 #: For the work limit of a snapshot step, a row counts as one item plus one per _ITEM_BYTES, because rows with wait queues or cached
 #: responses can be large.

@@ -17,7 +17,7 @@ at a time.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -25,8 +25,6 @@ from coord_core.errors import ReleaseTooOld, StorageCorrupt
 from coord_core.machine.base.lost_writes import LostWrites
 from coord_core.machine.base.rolling_hash import UNKNOWN
 from coord_core.types import LogIndex
-
-T = TypeVar("T")
 
 CHUNK_BYTES_MAX = 256 * 1024
 
@@ -71,7 +69,7 @@ class End(_Record, frozen=True, tag=3):
     counts: dict[str, int]
 
 
-SnapshotRecord: TypeAlias = Header | Rows | End
+SnapshotRecord = Header | Rows | End
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(SnapshotRecord).decode
@@ -183,7 +181,7 @@ class ChunkReader:
         return True
 
 
-def decode(decoder: Callable[[bytes | msgspec.Raw], T], data: bytes | msgspec.Raw) -> T:
+def decode[T](decoder: Callable[[bytes | msgspec.Raw], T], data: bytes | msgspec.Raw) -> T:
     """Decode a part of a snapshot.  Raises `StorageCorrupt` if it doesn't match its kind."""
     try:
         return decoder(data)

@@ -8,20 +8,19 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator
 from itertools import islice
 from operator import itemgetter
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
 #: A larger block is split in two, so that shifting a block's items takes far less time than applying an entry.
 _BLOCK_MAX = 1_024
 
 #: An item is a name, or a tuple of a key and one object.  Keys are unique, so these objects are never compared.
-Key: TypeAlias = tuple[Any, ...] | str
+Key = tuple[Any, ...] | str
 
-T = TypeVar("T", bound=Key)
 
 _last_item = itemgetter(-1)
 
 
-class SortedList(Generic[T]):
+class SortedList[T: Key]:
     __slots__ = ("_count", "blocks")
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -45,7 +45,7 @@ from coord_core.protocol.unions import Answer, Change, Result
 from coord_core.types import AttachmentId, LogIndex, RequestNumber, SessionId, SubscriptionId
 
 #: The kind and the path of the stream's resource.
-StreamName: TypeAlias = tuple[str, str]
+type StreamName = tuple[str, str]
 
 #: The kind of the rows that contain records in a snapshot.
 RECORD = "record"
@@ -67,7 +67,7 @@ class StreamRecord:
 
     __slots__ = ("changes", "previous", "revision", "size", "stream")
 
-    def __init__(self, stream: "Stream", revision: LogIndex, previous: LogIndex) -> None:
+    def __init__(self, stream: Stream, revision: LogIndex, previous: LogIndex) -> None:
         self.stream = stream
         self.revision = revision
         self.previous = previous
@@ -79,7 +79,7 @@ class StreamRecord:
 class Subscription:
     __slots__ = ("attachment", "id", "request", "stream")
 
-    def __init__(self, number: SubscriptionId, stream: "Stream", attachment: Attachment, request: RequestNumber | None) -> None:
+    def __init__(self, number: SubscriptionId, stream: Stream, attachment: Attachment, request: RequestNumber | None) -> None:
         self.id = number
         self.stream = stream
         self.attachment = attachment

@@ -10,13 +10,13 @@ remove a long run of cancelled ones from its top, stops the node for half a seco
 """
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from coord_core.machine.base.bounds import NUMBER_MAX, TIMERS_FIRED_MAX
 from coord_core.machine.base.sorted_list import SortedList
 
 #: A timer as it is stored in a snapshot: its deadline and its id.
-TimerRow: TypeAlias = tuple[int, int]
+TimerRow = tuple[int, int]
 
 
 class Timer:

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, MutableMapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -69,10 +69,6 @@ class Queued(Named):
     waiters: OrderedDict[Claim, None] | SortedWaiters | None
 
 
-#: The type of resource that a subclass of `Claims` handles.
-R = TypeVar("R", bound=Queued)
-
-
 class ClaimRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A claim in a snapshot.  The path is its resource's."""
 
@@ -88,11 +84,11 @@ class ClaimRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 #: For each client process: what it holds or waits for, by request number.
-Index: TypeAlias = dict[AttachmentId, MutableMapping[RequestNumber, Claim]]
+type Index = dict[AttachmentId, MutableMapping[RequestNumber, Claim]]
 
 
-class Claims(ABC, Generic[R]):
-    """Base of the types of resources that have claims."""
+class Claims[R: Queued](ABC):
+    """Base of the types of resources that have claims.  `R` is the type that a subclass handles."""
 
     __slots__ = ("_entry", "_held", "_names", "_sessions", "_timers", "_waiting", "waiters_total")
 

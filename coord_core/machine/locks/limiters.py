@@ -89,7 +89,7 @@ class Limiter(Queued):
     def settings(self) -> tuple[int, int, int]:
         return self.permits, self.per_ms, self.burst
 
-    def copy(self) -> "Limiter":
+    def copy(self) -> Limiter:
         """Return a bucket with the same level, which holds at most the latest burst, and has no queue and no timer."""
         copy = Limiter(*self.settings, self.as_of_ms)
         copy.level, copy.wanted = self.level, self.wanted

@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterator
 from itertools import filterfalse
 from operator import itemgetter
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from coord_core.machine.locks.claims import Claim
 
 #: The sort key of a waiter: its `order` argument, and the log index of its request.  Unique within a queue.
-WaiterKey: TypeAlias = tuple[float, LogIndex]
+WaiterKey = tuple[float, LogIndex]
 
 
 class SortingRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -47,7 +47,7 @@ class SortedWaiters(Collection["Claim"]):
 
     __slots__ = ("_by_order", "_keys", "_overtaken", "_places", "_shared")
 
-    def __init__(self, waiters: "OrderedDict[Claim, None]") -> None:
+    def __init__(self, waiters: OrderedDict[Claim, None]) -> None:
         """Continue the queue of waiters that have no order."""
         #: All positions in the queue, from front to back.  A waiter without a sort key (`order`) has a fixed position of its own.
         self._places: OrderedDict[Claim | SharedPlace, None] = waiters  # type: ignore[assignment]
@@ -65,12 +65,12 @@ class SortedWaiters(Collection["Claim"]):
     def __contains__(self, claim: object) -> bool:
         return claim in self._keys or claim in self._places
 
-    def __iter__(self) -> "Iterator[Claim]":
+    def __iter__(self) -> Iterator[Claim]:
         sharing = self._iter_ordered_waiters()
         for place in self._places:
             yield next(sharing) if isinstance(place, SharedPlace) else place
 
-    def _iter_ordered_waiters(self) -> "Iterator[Claim]":
+    def _iter_ordered_waiters(self) -> Iterator[Claim]:
         """Yield the waiters with an order, the next one first."""
         served: set[Claim] = set()
         # Both iterators are lazy, so they skip the waiters that have been yielded in the meantime.
@@ -85,11 +85,11 @@ class SortedWaiters(Collection["Claim"]):
             if claim is longest:
                 overtaken, longest = 0, next(by_arrival, None)
 
-    def order_of(self, claim: "Claim") -> float | None:
+    def order_of(self, claim: Claim) -> float | None:
         key = self._keys.get(claim)
         return None if key is None else key[0]
 
-    def add(self, claim: "Claim", key: WaiterKey) -> None:
+    def add(self, claim: Claim, key: WaiterKey) -> None:
         """Add a waiter with an order."""
         place = SharedPlace()
         self._places[place] = None
@@ -97,11 +97,11 @@ class SortedWaiters(Collection["Claim"]):
         self._keys[claim] = key
         insort(self._by_order, (*key, claim))
 
-    def __setitem__(self, claim: "Claim", _: None) -> None:
+    def __setitem__(self, claim: Claim, _: None) -> None:
         """Add a waiter without an order."""
         self._places[claim] = None
 
-    def __delitem__(self, claim: "Claim") -> None:
+    def __delitem__(self, claim: Claim) -> None:
         key = self._keys.get(claim)
         if key is None:
             del self._places[claim]
@@ -116,14 +116,14 @@ class SortedWaiters(Collection["Claim"]):
             place += 1  # `longest` has moved to the first place, which shifts this waiter back by one
         del self._places[self._shared.pop(place)], self._keys[claim], self._by_order[at]
 
-    def move_to_end(self, claim: "Claim", *, last: bool) -> None:
+    def move_to_end(self, claim: Claim, *, last: bool) -> None:
         """Give a waiter the first place, and no order."""
         assert not last, "waiters only move to the front"
         del self[claim]
         self._places[claim] = None
         self._places.move_to_end(claim, last=False)
 
-    def served(self, claim: "Claim") -> None:
+    def served(self, claim: Claim) -> None:
         """Record that the first waiter is served.  The caller then removes it."""
         if claim in self._keys:
             overtakes = claim is not next(iter(self._keys))
@@ -137,7 +137,7 @@ class SortedWaiters(Collection["Claim"]):
         return SortingRow([self._keys.get(claim) for claim in self], self._overtaken) if self._keys else None
 
     @classmethod
-    def restored(cls, waiters: "Collection[Claim]", row: SortingRow) -> "SortedWaiters":
+    def restored(cls, waiters: Collection[Claim], row: SortingRow) -> SortedWaiters:
         found = cls(OrderedDict())
         for claim, key in zip(waiters, row.keys, strict=True):
             if key is None:
@@ -159,5 +159,5 @@ class SortedWaiters(Collection["Claim"]):
         assert 0 <= self._overtaken <= (OVERTAKEN_MAX if keys else 0)
 
 
-def _arrival_index(item: "tuple[Claim, WaiterKey]") -> LogIndex:
+def _arrival_index(item: tuple[Claim, WaiterKey]) -> LogIndex:
     return item[1][1]

@@ -82,7 +82,7 @@ class Job(Piece):
 
     kind: ClassVar[str] = "job"
 
-    def __init__(self, id: str, number: LogIndex, queue: "JobQueue", terms: Terms, progress: Progress) -> None:
+    def __init__(self, id: str, number: LogIndex, queue: JobQueue, terms: Terms, progress: Progress) -> None:
         super().__init__(id, number, 0, 0)
         #: The index of the entry that has parked it last.
         self.number = number

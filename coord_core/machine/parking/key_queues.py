@@ -13,7 +13,7 @@ A piece is in one of these states, in this order:
 from bisect import bisect_left, insort
 from itertools import islice
 from operator import attrgetter
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -26,7 +26,7 @@ from coord_core.protocol.parking import Park
 from coord_core.types import LogIndex, TopicNumber
 
 #: A log segment in a snapshot: its number, how many records it ever had, their bytes, and how many parked messages still use it.
-MessageSegmentRow: TypeAlias = tuple[TopicNumber, int, int, int]
+MessageSegmentRow = tuple[TopicNumber, int, int, int]
 
 _position = attrgetter("position")
 
@@ -185,7 +185,7 @@ class Lot(Named):
         return self.offsets[0] if self.offsets else self.end
 
     @property
-    def kept(self) -> "Lot":
+    def kept(self) -> Lot:
         """For `consumer_groups`: the deliveries from `earliest` to before `end`."""
         return self
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from operator import attrgetter
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -34,9 +34,9 @@ from coord_core.protocol.unions import Result
 from coord_core.types import RequestNumber
 
 #: The fields of a bucket: permits, period, burst, level, and the time of that level.
-_BucketRow: TypeAlias = tuple[int, int, int, int, int]
+_BucketRow = tuple[int, int, int, int, int]
 #: Jobs, sorted by a number.
-_Jobs: TypeAlias = SortedList[tuple[int, Job]]
+type _Jobs = SortedList[tuple[int, Job]]
 _ROOM_BYTES = 64
 #: The timer of a room counts as this many, so that an entry wakes no more rooms than it can serve.
 _WAKE_TIMERS = 16

@@ -10,7 +10,6 @@ from functools import partial
 from heapq import merge
 from itertools import islice, takewhile
 from operator import gt, itemgetter
-from typing import TypeAlias
 
 from coord_core.machine.base.bounds import KEYS_CALLED_MAX
 from coord_core.machine.base.names import Named
@@ -22,7 +21,7 @@ from coord_core.types import LogIndex
 
 #: A queue of parked messages, preceded by its sort key: the number of delivered messages, the permits per message, and the position
 #: of the first waiting message.
-_RankedQueue: TypeAlias = tuple[int, int, LogIndex, KeyQueue]
+type _RankedQueue = tuple[int, int, LogIndex, KeyQueue]
 
 _position = itemgetter(2)
 

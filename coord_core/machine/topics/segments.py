@@ -13,7 +13,7 @@ Rules:
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
 from coord_core.machine.base.bounds import SEGMENTS_MAX
 from coord_core.protocol.topics import Retention
@@ -25,7 +25,7 @@ _SEGMENTS_PER_LIMIT = 64
 _CUT_BYTES_MIN = 1024 * 1024
 
 #: A segment in a snapshot: first offset, records, bytes, cluster time of its first and of its last record.
-SegmentRow: TypeAlias = tuple[int, int, int, int, int]
+SegmentRow = tuple[int, int, int, int, int]
 
 
 class Segment:

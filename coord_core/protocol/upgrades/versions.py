@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeAlias, TypeVar, get_args
+from typing import Any, NamedTuple, get_args
 
 import msgspec
 from msgspec import inspect
@@ -26,7 +26,6 @@ FIRST = min(INTRODUCED)
 #: The required version for record types that are not in the version table: higher than any real version.
 NEVER = sys.maxsize
 
-T = TypeVar("T")
 
 #: Types that contain no record.  Checked first, because `isinstance` of a Struct is slow.
 _SCALARS = frozenset({int, str, bytes, bool, type(None)})
@@ -93,7 +92,7 @@ class Table:
         """Return the part of a record that needs the latest version."""
         return max(self._iter_parts(record), key=attrgetter("version"))
 
-    def known_at(self, version: int) -> "Known":
+    def known_at(self, version: int) -> Known:
         """Return the view that a version has of the records."""
         if version not in self._known:
             self._known[version] = Known(self, version)
@@ -163,7 +162,7 @@ class Table:
                 for inner in _nested_records(value):
                     yield from self._iter_parts(inner)
 
-    def _describe_field(self, record: str, field: msgspec.structs.FieldInfo) -> "_Field":
+    def _describe_field(self, record: str, field: msgspec.structs.FieldInfo) -> _Field:
         default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
         path = f"{record}.{field.name}"
         return field.name, default, self._version_of_field(record, field.name), path, self.values.get(path)
@@ -193,7 +192,7 @@ class Known:
         """Return all commands, operations and results that this version knows only in part."""
         return frozenset(filter(self.lacks_part_of, _MACHINE_RECORD_TYPES))
 
-    def part(self, record: T) -> T:
+    def part[T](self, record: T) -> T:
         """Return a record with the default in every field that this version does not have."""
         if self._table.needed_by(record) <= self._version:  # type: ignore[arg-type]
             return record
@@ -221,7 +220,7 @@ class Known:
 #: Describes a field of a record.  The items are the field's name, its default (`msgspec.NODEFAULT` if it has none), the version
 #: that introduced it, and its full name, "Record.field".  If the field allows only certain values, the last item maps each value to
 #: the version that introduced it.
-_Field: TypeAlias = tuple[str, Any, int, str, dict[str, int] | None]
+_Field = tuple[str, Any, int, str, dict[str, int] | None]
 
 
 def _nested_records(value: Any) -> Iterator[msgspec.Struct]:

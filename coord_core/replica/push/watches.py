@@ -28,7 +28,6 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TypeAlias, TypeVar
 
 import msgspec
 from msgspec import structs
@@ -64,8 +63,6 @@ BYTES_PER_TURN = 2 * 1024 * 1024
 MESSAGES_PER_TICK = 2_048
 FOLLOWERS_MAX = 100_000
 
-K = TypeVar("K")
-
 
 _ELECTION_STREAM_KIND = "election"
 _decode_change = msgspec.msgpack.Decoder(LeaderElected | LeaderGone).decode
@@ -77,7 +74,7 @@ _AFTER_ALL_RECORDS = LogIndex(NUMBER_MAX)
 _RECORD_BYTES = 16
 
 #: The revision of a record, and its size.
-RecordSize: TypeAlias = tuple[LogIndex, int]
+type RecordSize = tuple[LogIndex, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -465,7 +462,7 @@ class Watches:
             del self._connection_bytes[follower.connection]
 
 
-def _remove_from_table(table: dict[K, dict[SubscriptionId, Follower]], key: K, number: SubscriptionId) -> None:
+def _remove_from_table[K](table: dict[K, dict[SubscriptionId, Follower]], key: K, number: SubscriptionId) -> None:
     followers = table[key]
     del followers[number]
     if not followers:

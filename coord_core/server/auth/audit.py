@@ -12,7 +12,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
-from typing import TypeAlias
 
 from coord_core.errors import AuthenticationFailed
 from coord_core.health.explain import owner_text
@@ -30,8 +29,8 @@ KINDS_MAX = 100
 TEXT_MAX = 1_000
 
 #: Identifies equal refusals: event, access token's name or client's address, and request type.
-_RefusalKey: TypeAlias = tuple[str, str, str]
-Audited: TypeAlias = LockBroken | MemberChanged | PermissionRefused | PermissionUsed
+type _RefusalKey = tuple[str, str, str]
+type Audited = LockBroken | MemberChanged | PermissionRefused | PermissionUsed
 
 
 @dataclass(frozen=True, slots=True)

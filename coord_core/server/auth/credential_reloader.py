@@ -11,14 +11,13 @@ import logging
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVarTuple
+from typing import Any
 
 from coord_core.config import ServerConfig, strict_verification_error
 from coord_core.server.auth.credentials import CredentialFiles, Credentials, NotSettled
 
 logger = logging.getLogger("coord.server")
 
-Ts = TypeVarTuple("Ts")
 
 #: Interval between two checks of the credential files.
 POLL_INTERVAL_S = 2.0
@@ -71,7 +70,7 @@ class CredentialReloader:
                 elif watched.are_as_read:
                     watched.problem = watched.files.problem = ""
 
-    def _reload_files(self, watched: "_WatchedFiles", *, has_settled: bool) -> None:
+    def _reload_files(self, watched: _WatchedFiles, *, has_settled: bool) -> None:
         name = self._config.name
         try:
             use = watched.files.load(has_settled=has_settled)
@@ -94,7 +93,7 @@ class CredentialReloader:
         watched.problem = watched.files.problem = ""
         self._call_on_loop(self._apply_files, use, watched.files, strict)
 
-    def _call_on_loop(self, function: Callable[[*Ts], None], *arguments: *Ts) -> None:
+    def _call_on_loop[*Ts](self, function: Callable[[*Ts], None], *arguments: *Ts) -> None:
         with suppress(RuntimeError):  # the node has stopped, and its loop is closed
             self._loop.call_soon_threadsafe(function, *arguments)
 

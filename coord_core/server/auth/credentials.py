@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from ssl import SSLContext
-from typing import Generic, Literal, TypeAlias, TypeVar
+from typing import Literal
 
 from coord_core.access import CLUSTER_TOKEN, FULL_RIGHTS, Rights, Role
 from coord_core.access.entries import HEX_32, fingerprint, hash_of, show_time
@@ -32,8 +32,7 @@ from coord_core.replica.access_view import NO_STATE, AccessView, Freshness
 from coord_core.server.auth.tls_contexts import Contexts, FromSecret, accepting, accepting_anybody, dialling, expires
 from coord_core.server.auth.token_expiries import TokenExpiries
 
-T = TypeVar("T")
-_ListenerKind: TypeAlias = Literal["for_clients", "for_nodes", "for_all"]
+type _ListenerKind = Literal["for_clients", "for_nodes", "for_all"]
 
 #: The rights of the cluster's access token, if there are others.  A session is normally tied to the access token that opened it.
 #: The exception is a session that was opened with the old or the new cluster token during a token rotation.  This exception lets
@@ -72,7 +71,7 @@ class Login:
     server_name: str = ""
 
 
-class CredentialFiles(Generic[T]):
+class CredentialFiles[T]:
     """Files that belong together, and their content when they were last read."""
 
     content: T

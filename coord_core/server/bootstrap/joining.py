@@ -63,7 +63,7 @@ _decode_bootstrap = codec.decoder_of(msgspec.msgpack.Decoder(Bootstrap), "what a
 class JoinHandler(Protocol):
     """Handles join requests: first `bootstrapping.EarlyAdmission`, later `admission.Admission`."""
 
-    def disconnected(self, join_request: "JoinRequest") -> None: ...
+    def disconnected(self, join_request: JoinRequest) -> None: ...
 
 
 class JoinRequest:
@@ -184,7 +184,7 @@ class ClusterSearch:
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    def _on_request_done(self, task: "asyncio.Task[Bootstrap]") -> None:
+    def _on_request_done(self, task: asyncio.Task[Bootstrap]) -> None:
         """Take the first response or permanent refusal as the result of the search."""
         if task.cancelled() or self._answer.done():
             return

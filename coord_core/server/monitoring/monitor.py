@@ -23,7 +23,6 @@ import threading
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
 from http import HTTPStatus
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import h11
@@ -71,8 +70,6 @@ _PROBE_PATHS = ("/livez", "/readyz", "/leader")
 _PATHS_WITH_RESOURCE_NAMES = ("/", "/metrics/topics")
 _PAGES = ("/", *_PROBE_PATHS, "/metrics", "/metrics/topics")
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
 class _HttpResponse:
@@ -85,7 +82,7 @@ class _HttpResponse:
 class _HttpConnection:
     """One accepted HTTP connection."""
 
-    def __init__(self, who: tuple[str, int] | None, task: "asyncio.Task[None]") -> None:
+    def __init__(self, who: tuple[str, int] | None, task: asyncio.Task[None]) -> None:
         """`who`: host and port of the client; None if it has disconnected already."""
         host, port = (who or ("", 0))[:2]
         self.who = f"{host}:{port}"
@@ -170,7 +167,7 @@ class Monitor:
                 await self._handle_request(reader, writer, connection)
                 writer.close()
                 await writer.wait_closed()
-        except (OSError, TimeoutError, asyncio.CancelledError):
+        except OSError, TimeoutError, asyncio.CancelledError:
             pass  # the client failed or timed out, or this connection was evicted for a new one
         except Exception:
             logger.exception("a monitoring request failed")
@@ -288,13 +285,13 @@ class Monitor:
         except ValueError:
             return False
 
-    async def _call_on_node_loop(self, question: Callable[[], T]) -> T:
+    async def _call_on_node_loop[T](self, question: Callable[[], T]) -> T:
         async def answer() -> T:
             return question()
 
         return await self._await_on_node_loop(answer())
 
-    async def _await_on_node_loop(self, answer: Coroutine[object, None, T]) -> T:
+    async def _await_on_node_loop[T](self, answer: Coroutine[object, None, T]) -> T:
         """Run the coroutine on the node's loop, and return its result.  Raises `Unavailable` if the loop hangs."""
         try:
             async with asyncio.timeout(ANSWER_S):

@@ -12,7 +12,7 @@ import itertools
 import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import msgspec
 
@@ -61,7 +61,7 @@ _SESSIONLESS_COMMANDS = (CloseSession, CloseAttachment, AddAccess, RevokeAccess)
 
 
 #: A request that the replica answers.
-Request: TypeAlias = Submit | KeepAlive | Ask | Administer
+type Request = Submit | KeepAlive | Ask | Administer
 
 
 class Requests(Protocol):
@@ -121,16 +121,16 @@ class Clients:
                 limit="client_connections_max",
             )
 
-    def connected(self) -> list["ClientConnection"]:
+    def connected(self) -> list[ClientConnection]:
         return list(self._clients.values())
 
-    def add(self, connection: AcceptedConnection, rights: Rights, token_hash: str = "") -> "ClientConnection":
+    def add(self, connection: AcceptedConnection, rights: Rights, token_hash: str = "") -> ClientConnection:
         kind = Visitor if self.is_full else ClientConnection
         client = kind(self, next(self._numbers), connection, rights, token_hash)
         self._clients[client.number] = client
         return client
 
-    def remove(self, client: "ClientConnection") -> None:
+    def remove(self, client: ClientConnection) -> None:
         if self._clients.pop(client.number, None) is not None:
             self.requests.connection_closed(client.number)
             if client.counts_as_use:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable
-from typing import Protocol, TypeVarTuple, cast
+from typing import Protocol, cast
 
 from coord_core.access.identity import CertificateNames, named_in
 from coord_core.config import LimitsConfig
@@ -30,7 +30,6 @@ from coord_core.wire.tls_handshake import TlsHandshake, address_of, host_of
 
 logger = logging.getLogger("coord.server")
 
-Ts = TypeVarTuple("Ts")
 
 #: A connection is closed if the client's machine has not answered for this time.  That releases no locks: the client keeps them
 #: until its session ends.
@@ -64,7 +63,7 @@ class ConnectionOwner(Protocol):
 
     limits: LimitsConfig
 
-    def accept_hello(self, connection: "AcceptedConnection", hello: Hello) -> ConnectionHandler:
+    def accept_hello(self, connection: AcceptedConnection, hello: Hello) -> ConnectionHandler:
         """Send Welcome and return the handler of the connection, or raise `CoordError`."""
 
     def fail(self, error: BaseException) -> None:
@@ -93,7 +92,7 @@ class AcceptedConnections:
         while self.connections:
             await self.closed(set(self.connections))
 
-    async def closed(self, connections: "set[AcceptedConnection]") -> None:
+    async def closed(self, connections: set[AcceptedConnection]) -> None:
         """Wait until all of these connections are closed."""
         for connection in connections:
             while connection in self.connections:
@@ -112,7 +111,7 @@ class AcceptedConnections:
             if isinstance(stranger, TlsHandshake):
                 stranger.abort()
 
-    def discard(self, connection: "AcceptedConnection") -> None:
+    def discard(self, connection: AcceptedConnection) -> None:
         self.connections.discard(connection)
         self.open_handshakes.discard(connection)
         self.refused.discard(connection)
@@ -273,7 +272,7 @@ class AcceptedConnection(asyncio.BufferedProtocol):
 
     # --- private methods ----------------------------------------------------------------------------------------------------------
 
-    def _call_handling_errors(self, function: Callable[[*Ts], None], *arguments: *Ts) -> None:
+    def _call_handling_errors[*Ts](self, function: Callable[[*Ts], None], *arguments: *Ts) -> None:
         try:
             function(*arguments)
         except CoordError as error:

@@ -183,7 +183,7 @@ class Peers:
         self._contacts.probed(member, process_id, began_ms, now_ms())
         self._close_obsolete_connections()
 
-    def _probe_ended(self, node: NodeId, task: "asyncio.Task[None]") -> None:
+    def _probe_ended(self, node: NodeId, task: asyncio.Task[None]) -> None:
         del self._probes[node]
         if not task.cancelled() and (error := task.exception()) is not None:
             self._events.fail(error)
@@ -194,7 +194,7 @@ class Peers:
             if link.is_up and (to_all or node not in self._incoming):
                 self.probe(link.member, HANDSHAKE_TIMEOUT_S)
 
-    def _retire_link(self, link: "PeerLink") -> None:
+    def _retire_link(self, link: PeerLink) -> None:
         link.stop()
         self._former.add(link)
         link.when_ended(lambda: self._former.discard(link))
@@ -234,7 +234,7 @@ class Peers:
         """Return the nodes that do not answer.  Nodes that refuse this one are not among them."""
         return {node for node, link in self._links.items() if link.is_silent}
 
-    def accept(self, connection: AcceptedConnection, member: Member, caller: PeerIdentity) -> "IncomingPeer":
+    def accept(self, connection: AcceptedConnection, member: Member, caller: PeerIdentity) -> IncomingPeer:
         """Receive the messages of `member` on this connection.
 
         Its first message closes an earlier connection.  Until then, that one stays: the other side may look for another node at
@@ -250,7 +250,7 @@ class Peers:
             self._links[member.node_id].connect_now()
         return incoming
 
-    def _set_current_connection(self, incoming: "IncomingPeer") -> None:
+    def _set_current_connection(self, incoming: IncomingPeer) -> None:
         """The peer sends its first message on this connection."""
         former = self._incoming.get(incoming.peer)
         if former is incoming:
@@ -259,7 +259,7 @@ class Peers:
         if former is not None:
             former.connection.abort()
 
-    def _forget_connection(self, incoming: "IncomingPeer") -> bool:
+    def _forget_connection(self, incoming: IncomingPeer) -> bool:
         """Return whether the peer was using this connection."""
         self._accepted.discard(incoming)
         if self._incoming.get(incoming.peer) is not incoming:
@@ -279,8 +279,8 @@ class IncomingPeer:
         caller: PeerIdentity,
         own: NodeId,
         events: Events,
-        take_over: "Callable[[IncomingPeer], None]",
-        forget: "Callable[[IncomingPeer], bool]",
+        take_over: Callable[[IncomingPeer], None],
+        forget: Callable[[IncomingPeer], bool],
     ) -> None:
         self.connection = connection
         self.peer = peer
@@ -437,7 +437,7 @@ class PeerLink:
             async with asyncio.timeout(pause_s):
                 await self._connect_now.wait()
 
-    async def _connect(self) -> "asyncio.Future[Exception | None]":
+    async def _connect(self) -> asyncio.Future[Exception | None]:
         """Connect and check the other node.  Returns a future that is set when the connection is lost."""
         member = self.member
         report = asyncio.get_running_loop().call_later(NODE_SILENCE_S_MAX, self._report_silence)
@@ -471,7 +471,7 @@ class PeerLink:
             logger.log(level, "there is no connection to node %s: %s: %s", where, error.code, error.message)
         self.last_error = error.message
 
-    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._events.fail(error)
 

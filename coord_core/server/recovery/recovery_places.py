@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 
@@ -28,7 +27,7 @@ from coord_core.storage.sqlite.sqlite import SqliteStorage
 from coord_core.storage.suspect_file import clear_suspect, mark_suspect
 
 #: The URL of a database, or the path of a data directory or a backup.
-Place: TypeAlias = Path | str
+type Place = Path | str
 
 #: The name of the only member in a database that `coord recover` has not completed.  No node starts there.
 INCOMPLETE = "recovery is incomplete"

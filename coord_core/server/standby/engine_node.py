@@ -19,7 +19,6 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from coord_core.access import Rights
 from coord_core.errors import CoordError, Fenced, InvalidConfig, InvalidRequest, LostTail, Unavailable
@@ -47,7 +46,6 @@ from coord_core.storage.shared import ChecksSettings, Ownership, RenewableStorag
 
 logger = logging.getLogger("coord.server")
 
-T = TypeVar("T")
 
 #: How long a starting node waits for its database.  After this time, it responds to clients even though the database is not open
 #: yet.
@@ -256,7 +254,7 @@ class EngineNode:
         check_complete(restored)
         return restored, None
 
-    async def _retry_while_unavailable(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_while_unavailable[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work`, and retry it for as long as the database is unreachable."""
         while True:
             try:

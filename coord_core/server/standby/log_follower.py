@@ -122,7 +122,7 @@ class LogFollower:
         except StateDiverged as error:
             self._discard_diverged_state(error)
             return None
-        except (Fenced, LostTail):
+        except Fenced, LostTail:
             self._discard_state()
             raise
         warm = None if restored is None else state.warm_start(restored)

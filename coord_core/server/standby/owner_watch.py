@@ -50,7 +50,7 @@ class WatchEvents(Protocol):
 class OwnerWatch:
     """One connection, to the present owner."""
 
-    def __init__(self, own: PeerIdentity, credentials: Credentials, limits: LimitsConfig, events: "WatchEvents") -> None:
+    def __init__(self, own: PeerIdentity, credentials: Credentials, limits: LimitsConfig, events: WatchEvents) -> None:
         self._own = own
         self._credentials = credentials
         self._limits = limits

@@ -24,7 +24,7 @@ STANDBYS_MAX = 64
 class StandbyConnection:
     """The handler of a standby's connection."""
 
-    def __init__(self, standbys: "Standbys", connection: AcceptedConnection, member: Member) -> None:
+    def __init__(self, standbys: Standbys, connection: AcceptedConnection, member: Member) -> None:
         self._standbys = standbys
         self.connection = connection
         self.member = member

@@ -71,7 +71,7 @@ class RowPosition:
         return LogPosition(self.last_index, self.seq.to_bytes(_SEQ_BYTES, "big") + self.link)
 
     @classmethod
-    def of(cls, position: LogPosition) -> "RowPosition":
+    def of(cls, position: LogPosition) -> RowPosition:
         chain = position.chain
         return cls(int.from_bytes(chain[:_SEQ_BYTES], "big"), chain[_SEQ_BYTES:], position.index)
 

@@ -56,7 +56,7 @@ class EngineLogEnd(NamedTuple):
     records_index: LogIndex
 
     @classmethod
-    def of(cls, row: EngineLogRow) -> "EngineLogEnd":
+    def of(cls, row: EngineLogRow) -> EngineLogEnd:
         return cls(row.seq, row.chain, row.last_index, row.hard_state, row.records_index)
 
 

@@ -88,7 +88,7 @@ def read_lost_entries(data_dir: Path) -> LostEntries | None:
     directory = data_dir / DIVERGED
     try:
         lost = msgspec.json.decode((directory / LOST_ENTRIES).read_bytes(), type=LostEntries)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
     return msgspec.structs.replace(lost, kept=str(directory))
 

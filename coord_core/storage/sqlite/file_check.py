@@ -149,7 +149,7 @@ class FileCheck:
     def _stat_directory(self) -> tuple[int, int, int]:
         try:
             found = os.stat(self._name)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return 0, 0, 0
         return found.st_dev, found.st_ino, found.st_ctime_ns
 

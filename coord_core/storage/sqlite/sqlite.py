@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 import msgspec
 from sqlalchemy import Table, insert
@@ -48,9 +48,6 @@ from coord_core.storage.sqlite.writer import SqliteWriter, delete_all_records
 from coord_core.storage.suspect_file import clear_suspect, divergence_reason, refuse_suspect
 from coord_core.storage.validation import initial_hard_state
 from coord_core.types import LogIndex, TopicNumber
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 #: An idle node makes a checkpoint when the WAL has this size.
 CHECKPOINT_IDLE_BYTES = 2 << 20
@@ -380,7 +377,7 @@ class SqliteStorage:
         """Lock out the reader, which would keep the WAL from being completely copied or reused."""
         return nullcontext() if self._reader is None else self._reader.lock
 
-    def _run_unless_disk_full(self, work: Callable[[], T]) -> T | None:
+    def _run_unless_disk_full[T](self, work: Callable[[], T]) -> T | None:
         """Do `work` that can wait.  Return None if the disk is full even without the reserve: it is rolled back and done later."""
         try:
             return self._retry_if_disk_full(work)
@@ -390,7 +387,7 @@ class SqliteStorage:
             self._database.roll_back()
             return None
 
-    def _retry_if_disk_full(self, work: Callable[[*Ts], T], *arguments: *Ts) -> T:
+    def _retry_if_disk_full[*Ts, T](self, work: Callable[[*Ts], T], *arguments: *Ts) -> T:
         """Do `work`.  If the disk is full, give up the reserve and try once more.
 
         Nothing else is tried twice.  This is safe because SQLITE_FULL and SQLITE_IOERR_WRITE come from a write, never from a sync.

@@ -95,7 +95,7 @@ def load_verified(database: SqliteDatabase, path: Path, marker: MarkerValue) -> 
     return LoadedDatabase(Restored(bootstrap, state, entries, snapshot, next_staging), first, tail, leftovers)
 
 
-def _only_row(connection: Connection, table: Table) -> "Row[Any] | None":
+def _only_row(connection: Connection, table: Table) -> Row[Any] | None:
     return connection.execute(select(table)).one_or_none()
 
 
@@ -127,7 +127,7 @@ def _check_never_formed(marker: MarkerValue, path: Path) -> None:
         raise corrupt(path, f"the database is empty, but {marker.commit_seq} transactions were acknowledged in this directory")
 
 
-def _read_meta(row: "Row[Any]", path: Path) -> tuple[Identity, LastTransaction]:
+def _read_meta(row: Row[Any], path: Path) -> tuple[Identity, LastTransaction]:
     if row.format > FORMAT:
         raise StorageFailed(
             f"{path} was written by a newer release (format {row.format}; this one knows up to {FORMAT}). Start that release.",
@@ -154,7 +154,7 @@ def _check_commit_marker(tail: LastTransaction, marker: MarkerValue, path: Path)
         raise corrupt(path, f"the log of transaction {tail.commit_seq} is not the one that the commit marker names")
 
 
-def _decode_bootstrap(row: "Row[Any] | None", identity: Identity, path: Path) -> tuple[Bootstrap, bytes]:
+def _decode_bootstrap(row: Row[Any] | None, identity: Identity, path: Path) -> tuple[Bootstrap, bytes]:
     if row is None or integrity.founding_crc(row.data) != row.crc:
         raise corrupt(path, "the row of table founding is missing or damaged")
     bootstrap = msgspec.msgpack.decode(row.data, type=Bootstrap)
@@ -163,7 +163,7 @@ def _decode_bootstrap(row: "Row[Any] | None", identity: Identity, path: Path) ->
     return bootstrap, integrity.first_link(row.data)
 
 
-def _read_hard_state(row: "Row[Any] | None", tail: LastTransaction, path: Path) -> HardState:
+def _read_hard_state(row: Row[Any] | None, tail: LastTransaction, path: Path) -> HardState:
     if row is None:
         raise corrupt(path, "the row of table hard_state is missing")
     state = HardState(Term(row.term), NodeId(row.voted_for), LogIndex(row.commit_index))

@@ -157,5 +157,5 @@ def require_section_lock(function: str, name: str, arguments: Mapping[str, Any],
 def _read_section() -> Any:
     try:
         return json.loads(Path(os.environ[_FILE_VARIABLE]).read_bytes())
-    except (KeyError, OSError, ValueError):  # The task has no section, or has ended.
+    except KeyError, OSError, ValueError:  # The task has no section, or has ended.
         return {"locks": [], "templates": [], "variables": {}}

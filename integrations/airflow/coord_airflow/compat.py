@@ -91,7 +91,7 @@ if not TYPE_CHECKING:  # type checkers would accept any name if they saw `__geta
         for home in _MODULES_BY_NAME.get(name, ()):
             try:
                 found = getattr(import_module(home), name)
-            except (ModuleNotFoundError, AttributeError):
+            except ModuleNotFoundError, AttributeError:
                 continue
             globals()[name] = found
             return found

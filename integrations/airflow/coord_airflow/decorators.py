@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator, Iterator
 from copy import copy
 from multiprocessing import parent_process
 from types import MappingProxyType
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from coord_airflow.child_process import SUBPROCESS_OPERATORS, is_child_of_task, require_section_lock
 from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowException, get_current_context
@@ -24,7 +24,6 @@ from coord_airflow.templates import path_template, template, text
 from coord_core.system.signatures import read_signature
 from coord_core.text import escape_log
 
-_T = TypeVar("_T")
 logger = logging.getLogger(__name__)
 escape_log(__name__)
 
@@ -43,7 +42,7 @@ class NoLock:
         """Do nothing."""
 
 
-def locked(
+def locked[T](
     name: str,
     *,
     timeout: Seconds | None = None,
@@ -51,7 +50,7 @@ def locked(
     on_busy: Literal["wait", "skip"] = "wait",
     order: Any = None,
     coord_conn_id: str = CoordHook.default_conn_name,
-) -> Callable[[Callable[..., _T]], Callable[..., _T]]:
+) -> Callable[[Callable[..., T]], Callable[..., T]]:
     """Hold a lock while the function of a task runs.  Write it below `@task`:
 
         @task(retries=2)
@@ -79,7 +78,7 @@ def locked(
     path_template("name", name)
     template("order", order)
 
-    def decorate(function: Callable[..., _T]) -> Callable[..., _T]:
+    def decorate(function: Callable[..., T]) -> Callable[..., T]:
         if not inspect.isfunction(function):
             raise TypeError(f"@locked must stand below @task, directly above the function, but it got {function!r:.200}")
         signature = read_signature(function)
@@ -142,7 +141,7 @@ def _current_task_context() -> Any:
     """Return the context of the task that runs in this process, or None if there is none."""
     try:
         return get_current_context()
-    except (RuntimeError, AirflowException):
+    except RuntimeError, AirflowException:
         return None
 
 

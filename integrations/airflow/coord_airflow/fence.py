@@ -5,18 +5,15 @@ fencing tokens: each later holder has a greater one (`coord_core.fencing`).
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from airflow.sdk import BaseOperator
+from airflow.sdk import BaseOperator, Context
 
 from coord_airflow.holding import handle_of, name_of, token_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.session import is_foreign, output
 from coord_airflow.templates import template
 from coord_core.errors import LeadershipLost, LockLost
-
-if TYPE_CHECKING:
-    from airflow.sdk import Context
 
 
 class Fence:
@@ -80,7 +77,7 @@ class FenceMixin(BaseOperator):
         super().__init__(**kwargs)
         self.fence = template("fence", fence, self)
 
-    def pre_execute(self, context: "Context") -> None:
+    def pre_execute(self, context: Context) -> None:
         self.fence = Fence(self.fence)
         self.fence.check()
         super().pre_execute(context)

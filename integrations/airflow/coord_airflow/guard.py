@@ -20,6 +20,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from airflow.sdk import Context
+
 from coord_airflow.child_process import sharing_locks
 from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
 from coord_airflow.hold_limit import is_dag_test
@@ -39,8 +41,6 @@ from coord_core.errors import CoordError, LeadershipLost, LockLost, TimedOut
 from coord_core.text import escape_log
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_core import Client
 
 logger = logging.getLogger(__name__)
@@ -88,7 +88,7 @@ class SectionGuard:
             run_around(ti.task, self._watch_task_code)
             run_first(ti.task, self.enter)
 
-    def enter(self, context: "Context") -> None:
+    def enter(self, context: Context) -> None:
         """Return when the run has all locks that the task needs."""
         self._slot = Slot(context, must_stay=self._resumes_after_deferral)
         run = RunLocks(context)
@@ -176,7 +176,7 @@ class SectionGuard:
             )
         return lock.output
 
-    def _get_client(self, name: str) -> "Client":
+    def _get_client(self, name: str) -> Client:
         if name not in self._clients:
             self._clients[name] = CoordHook(name).open(ttl=TTL_S, label=label_of(self._ti))
         return self._clients[name]

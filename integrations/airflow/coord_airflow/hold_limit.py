@@ -6,16 +6,13 @@ The limit works without Airflow.
 
 import time
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from airflow.sdk import BaseOperator
+from airflow.sdk import BaseOperator, Context
 
 from coord_airflow.compat import AirflowRescheduleException
 from coord_airflow.internals import listen
 from coord_airflow.session import QUARANTINE_S
-
-if TYPE_CHECKING:
-    from airflow.sdk import Context
 
 #: Default of `hold`, in seconds.
 HOLD_S = 3600.0
@@ -48,7 +45,7 @@ class HoldLimit(BaseOperator):
         super().__init__(**kwargs)
         listen()
 
-    def pre_execute(self, context: "Context") -> None:
+    def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self._is_dag_test = is_dag_test(context["dag_run"])
         self._scheduled = None if self._is_dag_test else context["ti"]

@@ -23,7 +23,7 @@ HELD, WAITS, CLAIM = "coord_held", "coord_waits", "coord_claim"
 locks_of_task: set[tuple[str, str]] = set()
 
 
-def handle_of(client: "Client", held: Mapping[str, Any]) -> "DistributedLock | DistributedSemaphore":
+def handle_of(client: Client, held: Mapping[str, Any]) -> DistributedLock | DistributedSemaphore:
     """Return the handle of the lock or semaphore that a task's output describes."""
     if "semaphore" in held:
         return client.semaphore(held["semaphore"], held["limit"], permits=held["permits"])
@@ -37,7 +37,7 @@ def holder_of(client: Any, held: Mapping[str, Any]) -> Any:
     return client.election(held["election"]).leader() if "election" in held else client.lock(held["lock"]).holder()
 
 
-def holders_of(client: "Client", wanted: Mapping[str, Any], hint: Mapping[str, Any] | None = None) -> Iterator[Any]:
+def holders_of(client: Client, wanted: Mapping[str, Any], hint: Mapping[str, Any] | None = None) -> Iterator[Any]:
     """Yield the holders of a lock or semaphore.  The cluster lists only 500, so the one in the output `hint` comes first."""
     if "semaphore" not in wanted:
         yield from filter(None, [holder_of(client, wanted)])
@@ -47,7 +47,7 @@ def holders_of(client: "Client", wanted: Mapping[str, Any], hint: Mapping[str, A
     yield from client.semaphore(wanted["semaphore"], wanted["limit"]).holders(500)
 
 
-def session_of(client: "Client", number: int) -> "ListedDetached | None":
+def session_of(client: Client, number: int) -> ListedDetached | None:
     """Return a detached session; None if it is another kind, or has ended."""
     return next((row.detached for row in client.list_sessions(limit=1, after=number - 1).rows if row.session == number), None)
 
@@ -57,7 +57,7 @@ def hint_key(held: Mapping[str, Any]) -> str:
     return f"{HELD}_{crc32(held['session']['name'].encode()):x}"
 
 
-def presence(client: "Client", session_name: str) -> "ReadWriteLock":
+def presence(client: Client, session_name: str) -> ReadWriteLock:
     """Return the read-write lock on which the process of each task in a section holds a read lock while it runs."""
     return client.read_write_lock(f"{session_name}/working")
 
@@ -72,7 +72,7 @@ def token_of(held: Mapping[str, Any]) -> int:
     return int(held["epoch" if "election" in held else "token"])
 
 
-def held_by_another(lock: "DistributedLock", label: str) -> str | None:
+def held_by_another(lock: DistributedLock, label: str) -> str | None:
     """Return a text for the log that names the holder of a lock; None if a task can expect to get the lock.
 
     That is so if it is free, or if an earlier try of this task holds it.  The sessions of all its tries have this `label`.

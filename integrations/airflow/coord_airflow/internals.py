@@ -69,7 +69,7 @@ def require_all(ti: Any) -> None:
     for name in (*NAMES, *ATTRIBUTES):
         try:
             lookup(name) if name in NAMES else attrgetter(name)(ti)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             missing.append(f"{NAMES.get(name, 'ti')}.{name}")
     if missing:
         raise RuntimeError(f"this release of Airflow has no {', '.join(missing)}: upgrade coord, or use a release that it supports")

@@ -72,7 +72,7 @@ class LeaderCheck:
     requested_at: float | None = None
     is_backfill: bool = False
 
-    async def evaluate(self, client: "AsyncClient", report: Callable[[str], None]) -> "Candidate | MustNotRun | None":
+    async def evaluate(self, client: AsyncClient, report: Callable[[str], None]) -> Candidate | MustNotRun | None:
         """Return the leader if this run may continue, `MustNotRun` if it must not, or None to check again later.
 
         `report` gets the reason for waiting.  Nothing changes in the cluster, except that the client becomes a candidate if
@@ -95,7 +95,7 @@ class LeaderCheck:
         report(f"{must_not_run.why}; waiting")
         return None
 
-    async def claim_interval(self, client: "AsyncClient", ttl_s: float = CLAIM_TTL_S) -> MustNotRun | None:
+    async def claim_interval(self, client: AsyncClient, ttl_s: float = CLAIM_TTL_S) -> MustNotRun | None:
         """Claim the interval.  Return None if this run owns it, also from an earlier try.  Raises the errors of every write."""
         if self.claim is None:
             return None
@@ -107,11 +107,11 @@ class LeaderCheck:
                 return None
         return self._interval_taken_error(claimed.value)
 
-    async def owns_claim(self, client: "AsyncClient") -> bool:
+    async def owns_claim(self, client: AsyncClient) -> bool:
         claimed = await client.value(self.claim).get() if self.claim else None
         return claimed is not None and _is_claim_of(self.claimant, claimed.value)
 
-    async def check_start(self, client: "AsyncClient", leader: "Candidate", due: float | None, ttl_s: float) -> MustNotRun | None:
+    async def check_start(self, client: AsyncClient, leader: Candidate, due: float | None, ttl_s: float) -> MustNotRun | None:
         """Refuse an interval that was `due` (Unix time) before the oldest claims, unless this deployment has led first."""
         from coord_core.client.operators.airflow_claims import ClaimsStart, record_start
 
@@ -138,7 +138,7 @@ class LeaderCheck:
     def _claim_name(self) -> str:
         return str(self.claim).removeprefix(CLAIMS)
 
-    async def _read_leader(self, client: "AsyncClient", report: Callable[[str], None]) -> "tuple[Candidate | None, bool]":
+    async def _read_leader(self, client: AsyncClient, report: Callable[[str], None]) -> tuple[Candidate | None, bool]:
         """Return the deployment whose lease proves that it leads, and whether it is this one."""
         leader = await client.election(self.election).leader()
         if leader is None:
@@ -161,14 +161,14 @@ class LeaderCheck:
             return None, False
         return leader, leader.owner.label == self.member
 
-    async def _enter_election(self, client: "AsyncClient") -> "tuple[Candidate | None, bool]":
+    async def _enter_election(self, client: AsyncClient) -> tuple[Candidate | None, bool]:
         """Make the client's session a candidate, if it is not one.  Return the leader, and whether it is this session."""
         election = client.election(self.election)
         candidacy = await election.enter()
         leader = await election.leader()
         return leader, leader is not None and leader.candidate == candidacy.candidate
 
-    async def _check_later_intervals(self, client: "AsyncClient", *, leads: bool) -> MustNotRun | None:
+    async def _check_later_intervals(self, client: AsyncClient, *, leads: bool) -> MustNotRun | None:
         """Refuse an unclaimed interval if another deployment has gone on to a later one."""
         from coord_core.client.operators.airflow_claims import later_intervals, was_freed
 
@@ -192,7 +192,7 @@ class LeaderCheck:
         )
         return MustNotRun(f"{why}.  {advice}.  {causes}", is_claimed=True, fails=True)
 
-    async def _follow_claim(self, client: "AsyncClient", value: bytes, report: Callable[[str], None]) -> MustNotRun | None:
+    async def _follow_claim(self, client: AsyncClient, value: bytes, report: Callable[[str], None]) -> MustNotRun | None:
         """Decide for a run whose claim belongs to another run."""
         taken = self._interval_taken_error(value)
         if self.stands or taken.fails:
@@ -217,7 +217,7 @@ class LeaderCheck:
         return claim.deployment != self.member or claim.name.startswith(f"{dag_id}/backfill__")
 
     async def _check_request(
-        self, client: "AsyncClient", requested_at: float, taken: MustNotRun, report: Callable[[str], None]
+        self, client: AsyncClient, requested_at: float, taken: MustNotRun, report: Callable[[str], None]
     ) -> MustNotRun | None:
         """Skip a request that was sent to several deployments.  Fail one that asks the leader to do the work again."""
         from coord_core.client.operators.airflow_claims import ENDED
@@ -237,7 +237,7 @@ class LeaderCheck:
         why = f"this run was started or cleared to do work again, but {taken.why}.  Otherwise, mark this run as a success"
         return MustNotRun(why, is_claimed=True, fails=True)
 
-    async def _without_outcome(self, client: "AsyncClient", taken: MustNotRun, report: Callable[[str], None]) -> MustNotRun | None:
+    async def _without_outcome(self, client: AsyncClient, taken: MustNotRun, report: Callable[[str], None]) -> MustNotRun | None:
         """Decide for a run whose interval another deployment has begun.  A leader does not wait for one that may be dead."""
         leader, is_ours = await self._read_leader(client, report)
         if not is_ours:
@@ -273,7 +273,7 @@ class LeaderCheck:
         return run_id == own_run_id and run_id.startswith("asset_triggered__")
 
 
-def record_outcome(client: "Client", hint: Mapping[str, Any], has_succeeded: bool, ended_at: float) -> None:
+def record_outcome(client: Client, hint: Mapping[str, Any], has_succeeded: bool, ended_at: float) -> None:
     """Store the outcome of a run in its claim, unless a user has freed that.  `hint`: the sensor's XCom."""
     from coord_core.client.operators.airflow_claims import ENDED
 
@@ -288,7 +288,7 @@ def record_outcome(client: "Client", hint: Mapping[str, Any], has_succeeded: boo
         client.value(ENDED + hint["claim"].removeprefix(CLAIMS)).set(b"%f" % ended_at, hint["ttl"])
 
 
-def has_lost_claim(client: "Client", hint: Mapping[str, Any]) -> bool:
+def has_lost_claim(client: Client, hint: Mapping[str, Any]) -> bool:
     """Return whether a user has freed the claim of a run, and another run has it now."""
     claimed = client.value(hint["claim"]).get()
     return claimed is not None and not _is_claim_of(hint["claimant"], claimed.value)
@@ -302,7 +302,7 @@ def _with_outcome(claimant: str, outcome: str) -> bytes:
     return json.dumps([*json.loads(claimant), outcome]).encode()
 
 
-async def read_session_ttl_s(client: "AsyncClient", session: int) -> float | None:
+async def read_session_ttl_s(client: AsyncClient, session: int) -> float | None:
     """Return the TTL of a session, or None if it has ended or this client may not see it."""
     listing = await client.list_sessions(limit=1, after=session - 1)
     return next((row.ttl_ms / 1000 for row in listing.rows if row.session == session), None)

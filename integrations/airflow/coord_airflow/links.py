@@ -1,15 +1,12 @@
 """`StatusLink`: links a task to the row of its lock, semaphore or election on the status page (`coord_airflow.plugins.page`)."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote, urlsplit
 
-from airflow.sdk import BaseOperatorLink
+from airflow.sdk import BaseOperator, BaseOperatorLink, Context
 
 from coord_airflow.compat import conf
 from coord_airflow.hooks.coord import CoordHook
-
-if TYPE_CHECKING:
-    from airflow.sdk import BaseOperator, Context
 
 
 class StatusLink(BaseOperatorLink):
@@ -34,7 +31,7 @@ class StatusLink(BaseOperatorLink):
         return f"{airflow}/plugin/coord{urlsplit(airflow).path}/coord/#{quote(str(getattr(operator, self._field)))}"
 
 
-def show_links(operator: "BaseOperator", context: "Context") -> None:
+def show_links(operator: BaseOperator, context: Context) -> None:
     """Show the links of a task that waits in its worker; Airflow would store them only when it leaves the worker."""
     ti: Any = context["ti"]
     for link in operator.operator_extra_links:

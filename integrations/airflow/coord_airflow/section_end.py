@@ -14,7 +14,7 @@ from abc import abstractmethod
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from airflow.sdk import BaseOperator
+from airflow.sdk import BaseOperator, Context
 
 from coord_airflow.holding import presence
 from coord_airflow.hooks.coord import CoordHook
@@ -25,8 +25,6 @@ from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, dur
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superseded
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_core import Client
 
 #: Seconds between two tries while the cluster does not answer or another process uses the session.
@@ -47,7 +45,7 @@ class SectionEnd(BaseOperator):
         self.quarantine = duration("quarantine", quarantine)
 
     @abstractmethod
-    def _end(self, client: "Client", quarantine: float) -> None:
+    def _end(self, client: Client, quarantine: float) -> None:
         """End the section in `quarantine` seconds.  `client` has the session of the task that started it.
 
         It is called again after a `RetryableError` or `OutcomeUnknown`, and in the next try if this one is killed.  So it calls
@@ -63,7 +61,7 @@ class SectionEnd(BaseOperator):
         names = {name for section in self._own_sections() for name in section.members}
         return states_beside(context["ti"], names - self.get_flat_relative_ids(), self, context["ti"].map_index) if names else {}
 
-    def _end_section(self, context: "Context", began: Mapping[str, Any], *, is_patient: bool = True) -> None:
+    def _end_section(self, context: Context, began: Mapping[str, Any], *, is_patient: bool = True) -> None:
         """Call `_end`, and retry until the cluster answers unless `is_patient` is false.  `began`: the output of the taker."""
         self._end_with_retries(began, self._section_states(context), is_patient=is_patient)
 
@@ -80,7 +78,7 @@ class SectionEnd(BaseOperator):
                     with hook.open(ttl=TTL_S, label=session.label, detached=session.detached()) as client:
                         try:
                             return self._end(client, quarantine)
-                        except (RetryableError, OutcomeUnknown):
+                        except RetryableError, OutcomeUnknown:
                             client.abandon()  # `close` could free the lock without the safety delay after a release
                             raise
             except LostError as error:
@@ -94,7 +92,7 @@ class SectionEnd(BaseOperator):
                 self.log.warning("%s; trying again", error)
             time.sleep(_RETRY_DELAY_S)
 
-    def _quarantine_s(self, observer: "Client", began: Mapping[str, Any], states: States) -> float:
+    def _quarantine_s(self, observer: Client, began: Mapping[str, Any], states: States) -> float:
         """Return for how long the next holder has to wait.  If that is 0, no task starts to work until `observer` is closed."""
         failed = next((name for (name, _), state in states.items() if state == "failed"), None)
         if failed is None and presence(observer, began["session"]["name"]).write().acquire(min(_EXIT_GRACE_S, self.quarantine)):

@@ -35,7 +35,7 @@ def _has_quick_retries(options: dict[str, Any]) -> bool:
     return not options.get("execution_timeout", conf.gettimedelta("core", "default_task_execution_timeout"))
 
 
-def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = QUARANTINE_S, **options: Any) -> "LockedSection":
+def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = QUARANTINE_S, **options: Any) -> LockedSection:
     """Let the tasks that a `with` block creates work only while their DAG run has these locks.
 
         with locked_section("/warehouse/orders", "/warehouse/customers"):
@@ -95,7 +95,7 @@ class LockedSection(lookup("DependencyMixin")):  # type: ignore[misc]
             if path is self._first_path or path == self._first_path
         )
 
-    def __enter__(self) -> "LockedSection":
+    def __enter__(self) -> LockedSection:
         if self._locks:
             raise InvalidRequest("a section can have only one `with` block: call locked_section again", field="paths")
         group = lookup("TaskGroupContext").get_current(self._dag) or self._dag.task_group

@@ -14,17 +14,16 @@ import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any
+
+from airflow.sdk import Context
 
 import coord_core
 from coord_airflow.compat import conf
 from coord_core.errors import InvalidConfig, InvalidRequest
 
-if TYPE_CHECKING:
-    from airflow.sdk import Context
-
 #: A duration, as operators take it.
-Seconds: TypeAlias = float | timedelta
+type Seconds = float | timedelta
 
 #: Seconds for which the cluster keeps the locks of a session after its process has died.  The restart of a triggerer takes about
 #: half a minute.
@@ -114,7 +113,7 @@ class TaskSession:
     label: str = ""
 
     @classmethod
-    def of(cls, context: "Context") -> "TaskSession":
+    def of(cls, context: Context) -> TaskSession:
         """Return the session of the running task.  Raises `InvalidConfig` if the deployment has no name."""
         ti = context["ti"]
         name = cls.name_of(ti, ti.task_id, -1 if ti.map_index is None else ti.map_index)
@@ -126,13 +125,13 @@ class TaskSession:
         return hashed_path(deployment_name(), ti.dag_id, ti.run_id, task_id, map_index, *more)
 
     @classmethod
-    def of_run(cls, context: "Context", purpose: str) -> "TaskSession":
+    def of_run(cls, context: Context, purpose: str) -> TaskSession:
         """Return a session that all tasks and tries of a DAG run share.  One process has it at a time."""
         ti, deployment = context["ti"], deployment_name()
         name = hashed_path(deployment, ti.dag_id, ti.run_id, purpose)
         return cls(name, 1, "", f"{deployment}: {ti.dag_id} {ti.run_id}")
 
-    def detached(self) -> "coord_core.Detached":
+    def detached(self) -> coord_core.Detached:
         return coord_core.Detached(self.name, self.attempt, self.instance)
 
     def plain(self) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from datetime import date, time
 from decimal import Decimal
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 import jinja2
@@ -22,8 +22,6 @@ from jinja2.nodes import Output, TemplateData
 
 from coord_core.errors import InvalidRequest
 from coord_core.protocol.base import PATH_BYTES_MAX
-
-_T = TypeVar("_T")
 
 #: The text of an object whose value is known only when the task runs, or of another object, such as `<function load at 0x7f...>`.
 _OBJECT_REPR = re.compile(
@@ -40,7 +38,7 @@ _PLACEHOLDER = "\ufffc"
 _CUSTOM_SYNTAX = re.compile(r"""[\[<($%@#'"].*""", re.DOTALL)
 
 
-def template(argument: str, given: _T, task: Any = None) -> _T:
+def template[T](argument: str, given: T, task: Any = None) -> T:
     """Return an argument that Airflow will render.  Raises `InvalidRequest` if it has the text of an object instead of its value.
 
     `task`: the operator that has the argument.  It will run after the tasks whose outputs an f-string contains.  None: the argument
@@ -61,7 +59,7 @@ def template(argument: str, given: _T, task: Any = None) -> _T:
     return given
 
 
-def path_template(argument: str, given: _T, task: Any = None, *, below: str = "") -> _T:
+def path_template[T](argument: str, given: T, task: Any = None, *, below: str = "") -> T:
     """`template` for the path of a lock, a semaphore, an election or a topic.  Also refuses what can't become a valid path.
 
     `below`: the argument is a name below this path, which ends with a slash.  It may be None, and slashes at its ends are ignored.

@@ -80,7 +80,7 @@ class CleanupThread:
             try:
                 job.act()
                 return
-            except (errors.LostError, errors.RequestError):
+            except errors.LostError, errors.RequestError:
                 return  # the job is obsolete: its target is already deleted, or is not ours
             except errors.CoordError as error:
                 if self._clock() - job.queued_s > self._retry_timeout_s:

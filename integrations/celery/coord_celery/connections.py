@@ -7,13 +7,13 @@ The app's `broker_transport_options` and `broker_connection_timeout` win.  Calls
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from celery import Celery
 from kombu.messaging import Producer
 
 #: A `kombu.Connection`, whose methods have no types.
-Connection: TypeAlias = Any
+type Connection = Any
 
 #: How long the broker may take to accept a connection or data, or to respond, in seconds.
 TIMEOUT_S = 5.0

@@ -161,7 +161,7 @@ class Reservation:
         return f"{self.version} {self.path}"
 
     @classmethod
-    def from_headers(cls, headers: Any) -> "Reservation | None":
+    def from_headers(cls, headers: Any) -> Reservation | None:
         version, _, path = _text_header(headers, RESERVATION_HEADER).partition(" ")
         if not version.isdecimal() or not path:
             return None
@@ -180,7 +180,7 @@ class Condition:
         return f"replaceable {self.until:.0f}"
 
     @classmethod
-    def from_headers(cls, headers: Any) -> "Condition | None":
+    def from_headers(cls, headers: Any) -> Condition | None:
         kind, _, until = _text_header(headers, CONDITION_HEADER).partition(" ")
         if kind != "replaceable" or not until.isdecimal():
             return None
@@ -202,7 +202,7 @@ class WindowHeader:
         return f"{self.ticket} {self.path}"
 
     @classmethod
-    def from_headers(cls, headers: Any) -> "WindowHeader | None":
+    def from_headers(cls, headers: Any) -> WindowHeader | None:
         ticket, _, path = _text_header(headers, WINDOW_HEADER).partition(" ")
         if not ticket.isdecimal() or not path:
             return None
@@ -225,7 +225,7 @@ class ParkedHeader:
         return f"{self.message_id} {status} {self.key}"
 
     @classmethod
-    def from_headers(cls, headers: Any) -> "ParkedHeader | None":
+    def from_headers(cls, headers: Any) -> ParkedHeader | None:
         text = _text_header(headers, PARKED_HEADER)
         if text.count(" ") < 2:
             return None

@@ -55,7 +55,7 @@ class Project:
         return f"{self.app}@{self.broker}/{self.database}"
 
     @classmethod
-    def of(cls, app: Celery) -> "Project":
+    def of(cls, app: Celery) -> Project:
         """Return the project of an app.  Opens no connection."""
         name = "" if app.main == "__main__" else _quote_part(app.main)
         try:
@@ -65,14 +65,14 @@ class Project:
         return cls(name, _quote_part(_address(connection)), _quote_part(_database(connection)))
 
     @classmethod
-    def parse(cls, text: Any) -> "Project":
+    def parse(cls, text: Any) -> Project:
         """Return the project from its text; an unknown project if the text is invalid."""
         app, at, rest = text.partition("@") if isinstance(text, str) else ("", "", "")
         broker, slash, database = rest.partition("/")
         return cls(app, broker, database) if at and slash else cls()
 
     @classmethod
-    def of_owner(cls, owner: Owner) -> "Project":
+    def of_owner(cls, owner: Owner) -> Project:
         """Return the project of the process that holds a lock."""
         return cls.parse(owner.host.partition(" ")[2])
 
@@ -86,18 +86,18 @@ class Project:
         """The host name that a process of this project reports to the cluster."""
         return f"{socket.gethostname()[:_PART_MAX]} {self}"
 
-    def is_other(self, project: "Project") -> bool:
+    def is_other(self, project: Project) -> bool:
         """As `differs_from`, for the project of a task with the same name.  Logs a warning once for each project."""
         if self.differs_from(project):
             _warn_of_shared_namespace(self, project)
             return True
         return False
 
-    def is_same(self, project: "Project") -> bool:
+    def is_same(self, project: Project) -> bool:
         """Return whether this is known to be the same project."""
         return bool(self.database and project.database) and not self.differs_from(project)
 
-    def differs_from(self, project: "Project") -> bool:
+    def differs_from(self, project: Project) -> bool:
         """Return whether this is known to be another project."""
         if _differ(self.database, project.database):
             return True

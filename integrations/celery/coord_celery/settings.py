@@ -122,7 +122,7 @@ class Settings:
         return replace(parse_url(self.url), machine=self.project.machine)
 
     @classmethod
-    def read(cls, app: Celery) -> "Settings":
+    def read(cls, app: Celery) -> Settings:
         """Return the app's settings.  Raises `ImproperlyConfigured`, which names the invalid setting."""
         warn_of_misspelt(app.conf)
         _check_overrides(app)

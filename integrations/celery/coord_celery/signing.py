@@ -55,7 +55,7 @@ class Keyring:
     accepts_unsigned: bool = False
 
     @classmethod
-    def read(cls, app: Celery) -> "Keyring":
+    def read(cls, app: Celery) -> Keyring:
         """Return the app's keys.  Raises `KeysUnusable`, which names the invalid setting."""
         keys = _read_keys(app.conf)
         for fault in _key_errors(keys):

@@ -55,7 +55,7 @@ class WorkflowRun:
         return f"{self.id} {self.session} {self.token} {self.hold_s} {self.path}"
 
     @classmethod
-    def parse(cls, stamp: Any) -> "WorkflowRun":
+    def parse(cls, stamp: Any) -> WorkflowRun:
         """Raises `ValueError` if the stamp is damaged."""
         id, session, token, hold_s, path = str(stamp).split(" ", 4)
         return cls(id, int(session), int(token), float(hold_s), path)
@@ -89,7 +89,7 @@ def call_in(fields: Mapping[str, Any]) -> dict[str, Any] | None:
     try:
         call: dict[str, Any] = json.loads(stamp)
         is_valid = "id" in call and 0 < call["started"] < 2**53
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return None
     return call if is_valid else None
 

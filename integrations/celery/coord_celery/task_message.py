@@ -96,7 +96,7 @@ class Changes(msgspec.Struct, frozen=True):
         return text
 
     @classmethod
-    def from_headers(cls, headers: Any) -> "Changes":
+    def from_headers(cls, headers: Any) -> Changes:
         """Return the changes that PUBLISHED_HEADER records; none if it is missing or damaged."""
         text = headers.get(PUBLISHED_HEADER)
         if not isinstance(text, str):
@@ -107,7 +107,7 @@ class Changes(msgspec.Struct, frozen=True):
 
         try:
             changes = msgspec.convert(typed_json.loads(text), cls)  # type: ignore[no-untyped-call]
-        except (msgspec.MsgspecError, ValueError, TypeError, KeyError, RecursionError):
+        except msgspec.MsgspecError, ValueError, TypeError, KeyError, RecursionError:
             return cls()
         options = {name: value for name, value in changes.options.items() if name not in _PUBLISH_OPTIONS}
         return cls(changes.headers, options)
@@ -160,7 +160,7 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
     options: dict[str, Any]
 
     @classmethod
-    def of_run(cls, request: Any, headers: dict[str, Any]) -> "TaskMessage":
+    def of_run(cls, request: Any, headers: dict[str, Any]) -> TaskMessage:
         """Return the running task's message as it was published, with these headers added.
 
         What brokers and coord have added or changed on the way is left out.  The body is not decoded.
@@ -190,7 +190,7 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
 
         return cls(_body_bytes(body, encoding), original_headers | headers, options)
 
-    def as_new_call(self, app: Celery, request: Any) -> "TaskMessage":
+    def as_new_call(self, app: Celery, request: Any) -> TaskMessage:
         """Return a call with the same arguments and route, but a new task id.  It has no result, callbacks or expiry."""
         task_id = str(uuid.uuid4())
         time_limit, soft_time_limit = request.timelimit or (None, None)
@@ -220,7 +220,7 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         options |= {"correlation_id": task_id, "content_type": content_type, "content_encoding": encoding}
         return TaskMessage(_body_bytes(body, encoding), headers, options)
 
-    def delayed(self, app: Celery, pause_s: float) -> "TaskMessage":
+    def delayed(self, app: Celery, pause_s: float) -> TaskMessage:
         """Return the message with an ETA.  It waits where the app's other messages with an ETA do: in a worker, or in RabbitMQ."""
         eta = (datetime.now(UTC) + timedelta(seconds=pause_s)).isoformat()
         options = self.options
@@ -236,7 +236,7 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         headers = {**self.headers, "eta": eta, PUBLISHED_HEADER: changes.header()}
         return TaskMessage(self.body, headers, options)
 
-    def compressed(self) -> "TaskMessage":
+    def compressed(self) -> TaskMessage:
         """Return the message with a compressed body if it is large and that makes it smaller."""
         if len(self.body) < COMPRESSED_BYTES_MIN:
             return self
@@ -247,7 +247,7 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         options = {name: value for name, value in self.options.items() if name != COMPRESSION_HEADER}
         return TaskMessage(body, {**self.headers, COMPRESSION_HEADER: _ZLIB}, options)
 
-    def packed(self) -> "TaskMessage":
+    def packed(self) -> TaskMessage:
         """Return the message in a form that all releases can store and read.  PUBLISHED_HEADER keeps the original values."""
         headers = _msgpack_safe(self.headers)
         options = _msgpack_safe(self.options)
@@ -258,7 +258,7 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
             headers[PUBLISHED_HEADER] = changes.header()
         return TaskMessage(self.body, headers, options)
 
-    def unpacked(self) -> "TaskMessage":
+    def unpacked(self) -> TaskMessage:
         """Return the message that was packed."""
         changes = Changes.from_headers(self.headers)
         headers = {name: value for name, value in self.headers.items() if name != PUBLISHED_HEADER}
@@ -277,7 +277,7 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
             raise ValueError("its body cannot be unpacked")
         return json.loads(body)
 
-    def with_turn(self, *, expired: bool, priority: int | None = None) -> "TaskMessage":
+    def with_turn(self, *, expired: bool, priority: int | None = None) -> TaskMessage:
         """Return a message that was parked, and whose turn it is.
 
         `expired`: it has waited for `wait_timeout`.  `priority`: the one that the broker sees, instead of the published one.

@@ -8,19 +8,17 @@
 | lock | a lock, or a read-write lock while it is shared |
 """
 
-# tooz 7 and older have neither `Capabilities` nor a generic `CoordinatorResult`.
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any
 from urllib.parse import parse_qs, quote, unquote_plus
 
+from oslo_utils.netutils import SplitResult
 from tooz import coordination, utils
-from tooz.coordination import Characteristics, CoordinatorResult
+from tooz.coordination import Capabilities, Characteristics, CoordinatorResult
 
 import coord_core
 from coord_core import Client, DistributedLock, errors
@@ -29,13 +27,6 @@ from coord_tooz.errors import translating_errors
 from coord_tooz.groups import ToozGroups
 from coord_tooz.lock import CoordLock
 from coord_tooz.names import decode_id, leader_path, member_label
-
-if TYPE_CHECKING:
-    from oslo_utils.netutils import SplitResult
-    from tooz.coordination import Capabilities
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class CoordDriver(coordination.CoordinationDriverCachedRunWatchers):
@@ -199,7 +190,7 @@ class CoordDriver(coordination.CoordinationDriverCachedRunWatchers):
         with translating_errors():
             try:
                 lock.release()
-            except (errors.LostError, errors.NotHolder, errors.OutcomeUnknown):
+            except errors.LostError, errors.NotHolder, errors.OutcomeUnknown:
                 return False
         return True
 
@@ -231,7 +222,7 @@ class CoordDriver(coordination.CoordinationDriverCachedRunWatchers):
     def _rejoin_groups(self, timeout: float | None) -> None:
         self._joined_groups.update(self._run_in_executor(self._started_groups().renew).get(timeout))
 
-    def _run_in_executor(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> CoordinatorResult[T]:
+    def _run_in_executor[**P, T](self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> CoordinatorResult[T]:
         """Run `call` on the driver's thread, after all calls before it."""
         return CoordinatorResult(self._executor.submit(call, *args, **kwargs), translating_errors)
 

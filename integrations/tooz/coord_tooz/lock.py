@@ -7,7 +7,6 @@ readers exclude a lock. A lock that nobody shares costs no more than one of coor
 import math
 import time
 from contextlib import suppress
-from typing import TypeAlias
 
 from tooz import locking, utils
 
@@ -15,7 +14,7 @@ from coord_core import Client, DistributedLock, ReadWriteHandle, errors
 from coord_tooz.errors import translating_errors
 from coord_tooz.names import lock_path
 
-Holder: TypeAlias = DistributedLock | ReadWriteHandle
+type Holder = DistributedLock | ReadWriteHandle
 
 #: The kinds of resource that a tooz lock can be.  Waiting for a path of any other kind is pointless.
 _LOCK_KINDS = ("lock", "read-write lock")
@@ -122,7 +121,7 @@ class CoordLock(locking.Lock):
         with translating_errors():
             try:
                 holder.release()
-            except (errors.LostError, errors.NotHolder, errors.OutcomeUnknown):
+            except errors.LostError, errors.NotHolder, errors.OutcomeUnknown:
                 return False
         return True
 
@@ -134,7 +133,7 @@ class CoordLock(locking.Lock):
         with translating_errors():
             try:
                 holder.check()
-            except (errors.LostError, errors.Unavailable):
+            except errors.LostError, errors.Unavailable:
                 return False
         return True
 

@@ -33,7 +33,7 @@ def client(cluster: Dev) -> Iterator[Client]:
 SHORT = ("--ttl", "3s", "--min-remaining", "0.1s")
 
 
-def agent(cluster: Dev, election: str, member: str, *more: str, **how: Any) -> "AbstractContextManager[subprocess.Popen[str]]":
+def agent(cluster: Dev, election: str, member: str, *more: str, **how: Any) -> AbstractContextManager[subprocess.Popen[str]]:
     words = ("airflow-agent", "--election", election, "--member", member, "--group", f"{election}/up")
     return running(cluster, *words, "--ttl", "1m", *more, **how)
 

@@ -15,12 +15,12 @@ from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, coord, is_running
 from tests.support.waiting import until
 
 
-def bus(cluster: Dev, *words: str, output: str = "table") -> "subprocess.CompletedProcess[str]":
+def bus(cluster: Dev, *words: str, output: str = "table") -> subprocess.CompletedProcess[str]:
     return coord("--url", cluster.url, "-o", output, "bus", *words)
 
 
 @pytest.fixture
-def served(cluster: Dev) -> Iterator["subprocess.Popen[str]"]:
+def served(cluster: Dev) -> Iterator[subprocess.Popen[str]]:
     """Run a `coord bus serve` for the address `upper` on /services."""
     command = [*COORD, "--url", cluster.url, "bus", "serve", "/services", "upper", "--", "sh", "-c", "tr a-z A-Z && test ! -e /no"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
@@ -31,7 +31,7 @@ def served(cluster: Dev) -> Iterator["subprocess.Popen[str]"]:
 
 
 @pytest.mark.more
-def test_bus_serve_answers_messages_with_its_command_until_it_is_terminated(cluster: Dev, served: "subprocess.Popen[str]") -> None:
+def test_bus_serve_answers_messages_with_its_command_until_it_is_terminated(cluster: Dev, served: subprocess.Popen[str]) -> None:
     """Text is passed unchanged, and everything else as JSON."""
     assert bus(cluster, "send", "/services", "upper", "hello").stdout == "HELLO\n"
     assert bus(cluster, "send", "services", "upper", '{"a": [1, null]}', "--json").stdout == '{"A": [1, NULL]}\n'

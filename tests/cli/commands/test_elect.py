@@ -23,18 +23,18 @@ def electing(cluster: Dev, name: str, script: str, ttl: str = "1m") -> Any:
     return running(cluster, "elect", name, "--ttl", ttl, "--", "sh", "-c", script)
 
 
-def line_of(process: "subprocess.Popen[str]") -> str:
+def line_of(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     line = process.stdout.readline()
     assert line, process.stderr.read() if process.stderr else ""
     return line.strip()
 
 
-def numbers_of(process: "subprocess.Popen[str]") -> list[int]:
+def numbers_of(process: subprocess.Popen[str]) -> list[int]:
     return [int(word) for word in line_of(process).split()]
 
 
-def elect(cluster: Dev, name: str, *command: str, more: tuple[str, ...] = ()) -> "subprocess.CompletedProcess[str]":
+def elect(cluster: Dev, name: str, *command: str, more: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
     return coord("--url", cluster.url, "elect", name, *more, "--", *command)
 
 

@@ -36,9 +36,7 @@ def now() -> float:
 
 
 @contextmanager
-def locking(
-    cluster: Dev, name: str, *command: str, ttl: str = "1m", more: tuple[str, ...] = ()
-) -> Iterator["subprocess.Popen[str]"]:
+def locking(cluster: Dev, name: str, *command: str, ttl: str = "1m", more: tuple[str, ...] = ()) -> Iterator[subprocess.Popen[str]]:
     """Run `coord lock` in the background, and kill it at the end."""
     words = [*COORD, "--url", cluster.url, "lock", name, "--ttl", ttl, *more, "--", *command]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -50,7 +48,7 @@ def locking(
 
 
 @contextmanager
-def waiting(cluster: Any, name: str, *command: str) -> Iterator[tuple["subprocess.Popen[str]", str]]:
+def waiting(cluster: Any, name: str, *command: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Run `coord lock`, and yield its message on why it waits.  Its query has half a second, which a busy node may miss."""
     while True:
         with locking(cluster, name, *command) as process:
@@ -60,14 +58,14 @@ def waiting(cluster: Any, name: str, *command: str) -> Iterator[tuple["subproces
                 return
 
 
-def first_words(process: "subprocess.Popen[str]") -> list[str]:
+def first_words(process: subprocess.Popen[str]) -> list[str]:
     assert process.stdout is not None
     line = process.stdout.readline()
     assert line, process.stderr.read() if process.stderr else ""
     return line.split()
 
 
-def run_lock(cluster: Dev, name: str, *command: str, more: tuple[str, ...] = ()) -> "subprocess.CompletedProcess[str]":
+def run_lock(cluster: Dev, name: str, *command: str, more: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
     return coord("--url", cluster.url, "lock", name, *more, "--", *command)
 
 

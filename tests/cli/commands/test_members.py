@@ -21,11 +21,11 @@ StartDev = Callable[..., Dev]
 
 
 @pytest.fixture
-def fourth(tmp_path: Path) -> Iterator[Callable[[Dev], "subprocess.Popen[str]"]]:
+def fourth(tmp_path: Path) -> Iterator[Callable[[Dev], subprocess.Popen[str]]]:
     """Start one more node beside a running cluster."""
     started: list[subprocess.Popen[str]] = []
 
-    def start(dev: Dev) -> "subprocess.Popen[str]":
+    def start(dev: Dev) -> subprocess.Popen[str]:
         peers = ",".join(node["listen"] for node in dev.first["nodes"])
         words = ["server", "--name", "n4", "--data-dir", str(tmp_path / "n4"), "--listen", "127.0.0.1:0", "--join", peers]
         started.append(subprocess.Popen([*COORD, *words], stderr=subprocess.PIPE, text=True))
@@ -48,7 +48,7 @@ def voters(dev: Dev) -> set[str]:
 
 @pytest.mark.more
 def test_node_can_be_added_and_exits_when_it_is_removed(
-    start_dev: StartDev, fourth: Callable[[Dev], "subprocess.Popen[str]"]
+    start_dev: StartDev, fourth: Callable[[Dev], subprocess.Popen[str]]
 ) -> None:
     """A node joins by being started, is removed by its name, and its process logs why it exits."""
     dev = start_dev()
@@ -60,7 +60,7 @@ def test_node_can_be_added_and_exits_when_it_is_removed(
     assert row["id"] > 3
     until(lambda: dev.status().get("tolerates") == 1, what="all nodes answering")
 
-    def removal() -> "subprocess.CompletedProcess[str] | None":
+    def removal() -> subprocess.CompletedProcess[str] | None:
         """Try the removal.  It is refused while other nodes seem to be down, because they have stalled."""
         found = coord("--url", dev.url, "members", "remove", "n4")
         return None if found.returncode == Exit.UNSAFE else found
@@ -95,7 +95,7 @@ def test_unsafe_removal_is_refused_with_exit_code_7(start_dev: StartDev) -> None
     until(lambda: voters(dev) == alive, what="two voters")
 
 
-async def run_members(nodes: Nodes, *words: str) -> "subprocess.CompletedProcess[str]":
+async def run_members(nodes: Nodes, *words: str) -> subprocess.CompletedProcess[str]:
     return await asyncio.to_thread(coord, "--url", nodes.url(), "--timeout", "1m", "members", *words)
 
 

@@ -21,12 +21,12 @@ def client(cluster: Dev) -> Iterator[coord_core.Client]:
         yield client
 
 
-def subscribe(cluster: Dev, *arguments: str) -> "subprocess.CompletedProcess[str]":
+def subscribe(cluster: Dev, *arguments: str) -> subprocess.CompletedProcess[str]:
     return coord("--url", cluster.url, "topic", "subscribe", *arguments)
 
 
 @contextmanager
-def subscribing(url: str, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
+def subscribing(url: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
     """Run `coord topic subscribe` in the background, and kill it at the end."""
     words = [*COORD, "--url", url, "topic", "subscribe", *arguments]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -36,7 +36,7 @@ def subscribing(url: str, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
             process.kill()
 
 
-def first_line(process: "subprocess.Popen[str]") -> str:
+def first_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 

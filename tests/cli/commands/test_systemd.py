@@ -27,7 +27,7 @@ class Systemd:
         self._root = root
 
     @contextlib.contextmanager
-    def started(self, name: str, *flags: str, **environment: str) -> Iterator["Unit"]:
+    def started(self, name: str, *flags: str, **environment: str) -> Iterator[Unit]:
         """Start a node of a cluster that n1 forms with n2."""
         way = ["--init", "--founders", "n1,n2"] if name == "n1" else ["--join", self._first_node_address()]
         node = ["--name", name, "--data-dir", str(self._root / name), "--listen", "127.0.0.1:0"]
@@ -55,7 +55,7 @@ class Systemd:
 
 
 class Unit:
-    def __init__(self, process: "subprocess.Popen[bytes]", channel: socket.socket, log: Path) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], channel: socket.socket, log: Path) -> None:
         self.process = process
         self.log = log
         self._channel = channel

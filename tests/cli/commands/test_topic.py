@@ -8,7 +8,7 @@ from coord_core.cli.exits import Exit
 from tests.support.dev_cluster import Dev, coord
 
 
-def topic(cluster: Dev, *words: str, output: str = "table") -> "subprocess.CompletedProcess[str]":
+def topic(cluster: Dev, *words: str, output: str = "table") -> subprocess.CompletedProcess[str]:
     return coord("--url", cluster.url, "-o", output, "topic", *words)
 
 

@@ -47,7 +47,7 @@ class Shell:
         return [*COORD, "-q", *RUNNERS[runner]] if runner in RUNNERS else TOOLS.get(runner, [])
 
     @contextmanager
-    def started(self, *words: str, env: dict[str, str] | None = None, **more: Any) -> Iterator["subprocess.Popen[str]"]:
+    def started(self, *words: str, env: dict[str, str] | None = None, **more: Any) -> Iterator[subprocess.Popen[str]]:
         files: Any = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **more}
         environment = self.environment | (env or {})
         with subprocess.Popen(words, cwd=self.directory, env=environment, text=True, errors="surrogateescape", **files) as process:

@@ -66,7 +66,7 @@ class Cron:
         with (self._directory / "hours").open("r+b") as hours:
             hours.write(bytes([24 * night + hour]))
 
-    def start(self, url: str, clock_error: int = 0, stdin: int = subprocess.DEVNULL) -> "subprocess.Popen[str]":
+    def start(self, url: str, clock_error: int = 0, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[str]:
         environment = {**self.environment, "COORD_URL": url, "CLOCK_ERROR": str(clock_error)}
         files = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         process = subprocess.Popen(["sh", "-c", f"exec {CRON_LINE}"], cwd=self._directory, env=environment, text=True, **files)
@@ -74,7 +74,7 @@ class Cron:
         self._stack.callback(process.kill)
         return process
 
-    def start_first(self, url: str, clock_error: int = 0) -> "subprocess.Popen[str]":
+    def start_first(self, url: str, clock_error: int = 0) -> subprocess.Popen[str]:
         """Return when the job runs.  It keeps running until it reads from stdin how to end."""
         first = self.start(url, clock_error, subprocess.PIPE)
         assert first.stdout.readline() == "started\n"
@@ -90,7 +90,7 @@ def cron(tmp_path: Path) -> Iterator[Cron]:
         yield Cron(tmp_path, stack)
 
 
-def outcome(process: "subprocess.Popen[str]", ending: str | None = None) -> tuple[str, int]:
+def outcome(process: subprocess.Popen[str], ending: str | None = None) -> tuple[str, int]:
     return process.communicate(ending, TIMEOUT_S)[0], process.returncode
 
 

@@ -18,7 +18,7 @@ StartDev = Callable[..., Dev]
 LEASED = (("lock", "/outage/lock"), ("elect", "/outage/elect"), ("group", "join", "/outage/group"))
 
 
-def read_until(process: "subprocess.Popen[str]", text: str) -> str:
+def read_until(process: subprocess.Popen[str], text: str) -> str:
     """Return the first line on stderr that contains this text."""
     assert process.stderr is not None
     said = []

@@ -37,7 +37,7 @@ def shell() -> SyncShell:
 
 
 @contextmanager
-def one_thread(kind: str) -> Iterator[Callable[[Callable[[], Any]], "asyncio.Future[Any]"]]:
+def one_thread(kind: str) -> Iterator[Callable[[Callable[[], Any]], asyncio.Future[Any]]]:
     """Yield a function that starts a job in a pool of one thread.  `asyncio.to_thread`, anyio and trio copy the context."""
     jobs: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
@@ -48,7 +48,7 @@ def one_thread(kind: str) -> Iterator[Callable[[Callable[[], Any]], "asyncio.Fut
             except Exception as error:  # noqa: BLE001
                 job[1].set_exception(error)
 
-    def start(job: Callable[[], Any]) -> "asyncio.Future[Any]":
+    def start(job: Callable[[], Any]) -> asyncio.Future[Any]:
         future: Future[Any] = Future()
         run = (lambda context=copy_context(): context.run(job)) if kind.endswith("contexts") else job  # noqa: B008
         if kind.startswith("executor"):

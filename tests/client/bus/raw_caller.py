@@ -28,7 +28,7 @@ class Caller:
     """Sends arbitrary messages to a bus endpoint."""
 
     @classmethod
-    async def dial(cls, station: Station) -> "Caller":
+    async def dial(cls, station: Station) -> Caller:
         caller = cls()
         caller._reader, caller._writer = await asyncio.open_connection(*split_address(station.endpoint))
         caller._frames = FrameParser(BUS_FRAME_BYTES_MAX)
@@ -36,7 +36,7 @@ class Caller:
         return caller
 
     @classmethod
-    async def authenticated(cls, station: Station) -> "Caller":
+    async def authenticated(cls, station: Station) -> Caller:
         """Return an authenticated caller, which may send requests."""
         caller = await cls.dial(station)
         caller.send_messages(Greeting(1, NONCE), first=BUS_MAGIC)

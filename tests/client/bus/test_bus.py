@@ -185,7 +185,7 @@ async def test_consumers_are_registered_again_after_their_session_was_lost(shell
     async def answers() -> bool:
         try:
             return bool(await shell.go(producer.send, None) == "still here")
-        except (NoHandlers, Unavailable):
+        except NoHandlers, Unavailable:
             return False
 
     async with asyncio.timeout(TIMEOUT_S):

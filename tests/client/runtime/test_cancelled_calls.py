@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import FrameType
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import pytest
 
@@ -19,12 +19,10 @@ from tests.client.cancelling import cancelled, state
 from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 from tests.support.waiting import until_async
 
-T = TypeVar("T")
-
 PATHS = ("/1", "/2", "/3")
 
 #: A pair of functions: one acquires or starts something, and the other releases or ends the result of the first.
-Use: TypeAlias = tuple[Callable[[], Any], Callable[[Any], Any]]
+type Use = tuple[Callable[[], Any], Callable[[Any], Any]]
 
 
 def close(thing: Any) -> Callable[[Any], Any]:
@@ -314,7 +312,7 @@ class RandomInterrupter:
         signal.setitimer(signal.ITIMER_REAL, after_s + 1e-6, 0.001)
         try:
             return (call(),)
-        except (TimeLimitExceeded, CoordError):
+        except TimeLimitExceeded, CoordError:
             return ()
         finally:
             self._is_armed = False
@@ -329,7 +327,7 @@ class RandomInterrupter:
             frame = frame.f_back
 
 
-def run_on_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> T:
+def run_on_loop[T](loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> T:
     return asyncio.run_coroutine_threadsafe(coroutine, loop).result(TIMEOUT_S)
 
 

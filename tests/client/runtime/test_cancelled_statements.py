@@ -70,7 +70,7 @@ async def test_cancelled_with_statement_of_a_bus_consumer_exits_at_once(node_wit
             pass
 
 
-async def check_cancelled(task: "asyncio.Task[None]", entered: asyncio.Event, disk: threading.Event) -> None:
+async def check_cancelled(task: asyncio.Task[None], entered: asyncio.Event, disk: threading.Event) -> None:
     async with asyncio.timeout(TIMEOUT_S):
         await entered.wait()
     disk.clear()

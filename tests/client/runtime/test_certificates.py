@@ -118,7 +118,7 @@ class Proxy:
         self._context.verify_mode = ssl.CERT_REQUIRED
         self.address = self.target = ""
 
-    async def __aenter__(self) -> "Proxy":
+    async def __aenter__(self) -> Proxy:
         self._server = await asyncio.start_server(self._proxy_connection, "127.0.0.1", 0, ssl=self._context)
         self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
         return self

@@ -29,7 +29,7 @@ ANSWERS = {
 
 
 @pytest.fixture
-async def listen() -> AsyncIterator[Callable[[bytes], "asyncio.Future[str]"]]:
+async def listen() -> AsyncIterator[Callable[[bytes], asyncio.Future[str]]]:
     """Start a server that sends this, and return its URL."""
     servers = []
 
@@ -49,7 +49,7 @@ async def listen() -> AsyncIterator[Callable[[bytes], "asyncio.Future[str]"]]:
 
 @pytest.mark.parametrize("name", ANSWERS)
 async def test_error_names_the_kind_of_server_that_is_not_a_node(
-    shell: Shell, name: str, listen: Callable[[bytes], "asyncio.Future[str]"]
+    shell: Shell, name: str, listen: Callable[[bytes], asyncio.Future[str]]
 ) -> None:
     """Also by the status of the nodes."""
     answer, said = ANSWERS[name]

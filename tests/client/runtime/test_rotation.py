@@ -47,7 +47,7 @@ class Worker:
         self._own, self._other = self.client.lock(f"/{name}"), self.client.lock("/everybody's")
         self._counter, self._counted = self.client.counter(f"/{name}/count"), 0
 
-    async def start(self) -> "Worker":
+    async def start(self) -> Worker:
         self._grant = await self.shell.go(self._own.acquire)
         self._waiting = self.shell.start(self._other.acquire)
         self._is_over = False

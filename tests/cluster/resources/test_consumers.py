@@ -40,7 +40,7 @@ class Publishers:
         self._threads = [threading.Thread(target=self._publish_loop, args=(topic,), daemon=True) for topic in TOPICS]
         self._acknowledged = dict.fromkeys(TOPICS, 0)
 
-    def __enter__(self) -> "Publishers":
+    def __enter__(self) -> Publishers:
         for thread in self._threads:
             thread.start()
         return self

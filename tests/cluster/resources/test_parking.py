@@ -4,7 +4,7 @@ import contextlib
 import threading
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -16,7 +16,6 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.xdist_group("cluster")
 
-T = TypeVar("T")
 
 LOT = "/lot"
 KEYS = ("a", "b", "c", "d")
@@ -26,7 +25,7 @@ PIECES = 60
 TTL_S = 4.0
 
 
-def retry(call: Callable[[], T]) -> T:
+def retry[T](call: Callable[[], T]) -> T:
     """Retry `call` until it succeeds.  All calls of this test are safe to repeat."""
     while True:
         try:

@@ -25,7 +25,7 @@ class Publisher:
         #: Payloads by offset.
         self.acknowledged: dict[int, bytes] = {}
 
-    def __enter__(self) -> "Publisher":
+    def __enter__(self) -> Publisher:
         for thread in self._threads:
             thread.start()
         return self
@@ -60,7 +60,7 @@ class Publisher:
             self.acknowledged[published.offset] = payload
 
 
-def read_all(topic: "coord_core.DistributedTopic") -> list[TopicMessage]:
+def read_all(topic: coord_core.DistributedTopic) -> list[TopicMessage]:
     found: list[TopicMessage] = []
     while more := topic.read(len(found), 10_000):
         found += more

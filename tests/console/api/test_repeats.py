@@ -25,7 +25,7 @@ SHORT_S = 15
 class Request:
     """A request on a connection of its own."""
 
-    async def send(self, console: Console, method: str, path: str, key: str = "", **options) -> "Request":
+    async def send(self, console: Console, method: str, path: str, key: str = "", **options) -> Request:
         address = urlsplit(console.url)
         self._reader, self._writer = await asyncio.open_connection(address.hostname, address.port)
         headers = "Host: localhost\r\nConnection: close\r\n" + (f"Idempotency-Key: {key}\r\n" if key else "")
@@ -53,7 +53,7 @@ class Queue:
         self._path = f"{kind}/repeats/{next(_name_counter)}"
         self._requests = []
 
-    async def __aenter__(self) -> "Queue":
+    async def __aenter__(self) -> Queue:
         self.held = (await (await self.take("holder", 0)).answer())[1]
         return self
 

@@ -76,7 +76,7 @@ def play(seeds: list[int], servers: Servers, directory: Path, timeout_s: float =
         return failures
 
 
-def _play_all(stage: Stage, players: list["Player"]) -> None:
+def _play_all(stage: Stage, players: list[Player]) -> None:
     """Play in batches that synchronize at the start and end of a disaster or deploy, because it hits all running scenarios."""
     size = CONCURRENT_SCENARIOS if stage.setup.disaster or stage.setup.has_deploy else len(players)
     actions = (stage.stop_workers, stage.replace_workers) if stage.setup.has_deploy else (stage.start_disaster, stage.end_disaster)
@@ -88,7 +88,7 @@ def _play_all(stage: Stage, players: list["Player"]) -> None:
                 future.result()
 
 
-def _wait_until_settled(pairs: dict[int, tuple["Player", "Player | None"]], timeout_s: float) -> dict[int, list[str]]:
+def _wait_until_settled(pairs: dict[int, tuple[Player, Player | None]], timeout_s: float) -> dict[int, list[str]]:
     """Wait until P1 and P3 hold for each seed, and its tasks have ended.  Return the violations that are left at the timeout."""
     violations: dict[int, list[str]] = {seed: [] for seed in pairs}
     # Count rounds instead of seconds, so that a stalled machine does not use up the timeout.

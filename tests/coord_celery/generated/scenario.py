@@ -54,10 +54,10 @@ class LimitSpec(CompactRepr):
     per: str | None = None
     is_weighted: bool = False
 
-    def key_of(self, call: "Call") -> str | None:
+    def key_of(self, call: Call) -> str | None:
         return {None: None, "tenant": f"tenant{call.key % 2}", "call": f"call{call.number}"}[self.per]
 
-    def cost_of(self, call: "Call") -> int:
+    def cost_of(self, call: Call) -> int:
         return min(call.cost, self.limit or call.cost, self.burst if self.rate else call.cost) if self.is_weighted else 1
 
 

@@ -43,7 +43,7 @@ class _Delivery:
     call: Call
     task_id: str
     retries: int
-    outer: "_Delivery | None"
+    outer: _Delivery | None
     name: str = field(default_factory=lambda: uuid.uuid4().hex[:6])
     has_ended: bool = False
     has_raised: bool = False

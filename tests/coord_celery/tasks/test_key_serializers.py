@@ -152,7 +152,7 @@ def released_key(args, kwargs, key=None, unique_on=None):
 def outcome(function, *args, **kwargs):
     try:
         return function(*args, **kwargs)
-    except (KombuError, TypeError, ValueError, LookupError, AttributeError):
+    except KombuError, TypeError, ValueError, LookupError, AttributeError:
         return None
 
 

@@ -44,7 +44,7 @@ class Callee:
     def begin(self, work: WorkId) -> Result | None:
         return self.process.call(WorkBegin("/g", self.member, work)).result
 
-    def finish(self, work: WorkId, result: bytes = b"done", error: str = "") -> "list[tuple[int, int, Result]]":
+    def finish(self, work: WorkId, result: bytes = b"done", error: str = "") -> list[tuple[int, int, Result]]:
         return list(self.process.call(WorkFinish("/g", self.member, work, result, error)).replies)
 
 

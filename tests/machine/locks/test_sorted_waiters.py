@@ -281,7 +281,7 @@ def test_the_queue_serves_as_the_naive_model_does(seed: int) -> None:
         else:
             waiter = Waiter(draw.choice([None, 1.0, 2.0, 3.0]), number)
             model.add(waiter)
-            claim = cast("Claim", waiter)
+            claim = cast(Claim, waiter)
             if waiter.order is None:
                 waiters[claim] = None
             else:

@@ -70,8 +70,8 @@ class Route:
     kills: float = 0
     old: float = 0
     #: Each message is a task, and the key under which it has got a turn.
-    messages: deque[tuple["Task", str]] = field(default_factory=deque)
-    idle: list["Worker"] = field(default_factory=list)
+    messages: deque[tuple[Task, str]] = field(default_factory=deque)
+    idle: list[Worker] = field(default_factory=list)
 
 
 @dataclass(eq=False)

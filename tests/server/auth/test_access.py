@@ -231,7 +231,7 @@ def test_each_role_has_the_rights_in_the_documented_table(cluster: Cluster, row:
     for how, action in ACTIONS[row].items():
         try:
             action(cluster, token)
-        except (coord_core.PermissionDenied, PermissionError):
+        except coord_core.PermissionDenied, PermissionError:
             assert not may, how
         else:
             assert may, how

@@ -32,7 +32,7 @@ class Program:
     def change(self, text: str) -> None:
         install(self.token, text)
 
-    async def hold(self, path: str) -> "Program":
+    async def hold(self, path: str) -> Program:
         self.grant: AsyncGrant = await self.client.lock(path).acquire()
         return self
 

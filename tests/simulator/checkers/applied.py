@@ -39,7 +39,7 @@ class InspectableMachine(Machine):
 class ObservedMachine(InspectableMachine):
     """A state machine that reports each applied entry, and its state at the start of a snapshot and after loading one."""
 
-    def __init__(self, node: Node, report: Report, compare: Callable[["ObservedMachine"], None], ring_records_max: int) -> None:
+    def __init__(self, node: Node, report: Report, compare: Callable[[ObservedMachine], None], ring_records_max: int) -> None:
         super().__init__()
         self.streams.ring_records_max = ring_records_max
         self.node = node
@@ -87,7 +87,7 @@ class AppliedChecks:
 
     locks: tuple[str, ...]
     #: Called with each entry and its effects when the first node applies it.
-    first_applied: Callable[["ObservedMachine", int, Command, Applied], None]
+    first_applied: Callable[[ObservedMachine, int, Command, Applied], None]
     #: Called each time when a node applies an entry.
     every_applied: Callable[[Node, Command, Applied], None]
     #: Number of recent change records that each state machine keeps for subscribers.

@@ -5,7 +5,6 @@ Each addition of a simulation has a unique number, so a change of a counter show
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from coord_core.machine import Applied
 from coord_core.protocol.barriers import BarrierInfo, BarrierPassed, BarrierState, BarrierWait
@@ -18,7 +17,7 @@ from tests.simulator.checkers.applied import InspectableMachine
 from tests.simulator.simulator import Violation
 
 #: Identifies a request: the id of the client process that sent it, and its request number.
-Key: TypeAlias = tuple[AttachmentId, RequestNumber]
+type Key = tuple[AttachmentId, RequestNumber]
 
 
 @dataclass

@@ -6,7 +6,6 @@ invalid, and the level of a rate limiter.  It compares the state machine with th
 
 from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import TypeAlias
 
 from coord_core.machine import Applied
 from coord_core.machine.base.versions import VERSION_WIDEST_BURST
@@ -21,7 +20,7 @@ from tests.simulator.checkers.applied import ObservedMachine
 from tests.simulator.simulator import Violation
 
 #: For each answered request: the id of the client process, the request number, and the result.
-Answers: TypeAlias = list[tuple[AttachmentId, RequestNumber, Result]]
+type Answers = list[tuple[AttachmentId, RequestNumber, Result]]
 
 
 @dataclass(slots=True)

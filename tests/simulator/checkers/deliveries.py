@@ -32,7 +32,7 @@ class Topic:
     payloads: list[bytes] = field(default_factory=list)
     #: The cluster time of each message.
     times_ms: list[int] = field(default_factory=list)
-    groups: "dict[str, Group]" = field(default_factory=dict)
+    groups: dict[str, Group] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -45,8 +45,8 @@ class Group:
     next: int = 0
     #: The subscription and session that got the last message.  `followed` has the earlier consumers, each with the time at which it
     #: was replaced.
-    consumer: "tuple[int, int] | None" = None
-    followed: "dict[tuple[int, int], int]" = field(default_factory=dict)
+    consumer: tuple[int, int] | None = None
+    followed: dict[tuple[int, int], int] = field(default_factory=dict)
     #: The most recent events, for the failure message.
     history: list[str] = field(default_factory=list)
 
@@ -70,7 +70,7 @@ class Subscription:
     #: When the process last requested a message, as a count of consumer events.
     asked: int = 0
 
-    def is_older(self, topic: "Topic") -> bool:
+    def is_older(self, topic: Topic) -> bool:
         """Whether the process had subscribed before the topic was created."""
         return self.index is not None and self.index < topic.number
 
@@ -183,7 +183,7 @@ class DeliveryChecks:
 
     # --- final checks -------------------------------------------------------------------------------------------------------------
 
-    def missing(self) -> "dict[tuple[str, str], str]":
+    def missing(self) -> dict[tuple[str, str], str]:
         """Return the groups with unprocessed messages, by path and name, with a description of what is missing."""
         found = {}
         for path, topic in self._topics.items():

@@ -4,7 +4,6 @@ In these states, durations are replaced by the cluster time of their start, so t
 """
 
 from collections.abc import Sequence
-from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -16,7 +15,7 @@ from coord_core.protocol.unions import Change
 from coord_core.protocol.values import ValueChanged, ValueGet, ValueState
 from tests.simulator.simulator import Violation
 
-State: TypeAlias = ElectionState | GroupState | ValueState
+type State = ElectionState | GroupState | ValueState
 
 #: The state of a missing resource, by kind.
 EMPTY_STATES: dict[str, State] = {

@@ -132,7 +132,7 @@ class MemoryStorage:
     def close(self) -> None:
         self._failure = self._failure or StorageFailed("the storage is closed")
 
-    def clone(self) -> "MemoryStorage":
+    def clone(self) -> MemoryStorage:
         """Return an open storage with the same content, as a restarted node would find it.  Entries are shared, not copied."""
         other = MemoryStorage()
         other._bootstrap = self._bootstrap

@@ -39,7 +39,7 @@ class SharedMemory:
         self.changed = threading.Condition()
         self.is_up = True
 
-    def open(self) -> "SharedMemoryStorage":
+    def open(self) -> SharedMemoryStorage:
         """Return the storage of one node."""
         return SharedMemoryStorage(self)
 

@@ -6,7 +6,6 @@ session ends, also if the parent has died before.
 
 import random
 from collections.abc import Callable
-from typing import TypeAlias
 
 from coord_core.client.session.session import Outcome, SessionState
 from coord_core.protocol.commands import CloseAttachment, CloseSession
@@ -25,7 +24,7 @@ from tests.simulator.workloads.streams import StreamWorker
 
 WORKERS = 2
 
-Thread: TypeAlias = Worker | StreamWorker | ClaimWorker | ParkingWorker | CallWorker | GroupConsumer
+type Thread = Worker | StreamWorker | ClaimWorker | ParkingWorker | CallWorker | GroupConsumer
 
 
 class ProcessFamily:

@@ -7,7 +7,6 @@ Every call has a unique name, by which its outcome is recorded.
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import msgspec
 
@@ -72,7 +71,7 @@ class CallOutcomes:
         self.count("denied")
 
 
-Works: TypeAlias = tuple[WorkDue, ...]
+type Works = tuple[WorkDue, ...]
 
 
 class CallWorker:

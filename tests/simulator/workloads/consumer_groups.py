@@ -52,7 +52,7 @@ class SimulatedDriver:
     def session(self) -> ClientSession:
         return self._process.session
 
-    def call(self, operation: Operation, order: Hashable | None = None) -> "tuple[CallId, asyncio.Future[Any]]":
+    def call(self, operation: Operation, order: Hashable | None = None) -> tuple[CallId, asyncio.Future[Any]]:
         future = self._loop.create_future()
         return self._process.call(operation, partial(_resolve_future, future), order=order), future
 
@@ -60,7 +60,7 @@ class SimulatedDriver:
         """Execute an operation.  No caller is cancelled here."""
         return await self.call(operation, order)[1]
 
-    def ask(self, query: Query, order: Hashable | None = None, *, timeout_ms: int | None = None) -> "asyncio.Future[Any]":
+    def ask(self, query: Query, order: Hashable | None = None, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
         future = self._loop.create_future()
         self._process.ask(query, partial(_resolve_future, future))
         return future
@@ -99,7 +99,7 @@ class SimulatedDriver:
             raise Killed
 
 
-def _resolve_future(future: "asyncio.Future[Any]", outcome: Outcome) -> None:
+def _resolve_future(future: asyncio.Future[Any], outcome: Outcome) -> None:
     if isinstance(outcome, CoordError):
         future.set_exception(outcome)
     else:
@@ -198,7 +198,7 @@ class GroupConsumer:
                 await self._process_one(subscription, message)
                 if not commits and self._rng.random() < 0.3:
                     await self._commit(path, group, message.offset + 1)
-        except (RetryableError, OutcomeUnknown, LostError):
+        except RetryableError, OutcomeUnknown, LostError:
             pass  # `start` failed, or the session has ended
         await self._close(consumer)
         self._doing = ""
@@ -227,5 +227,5 @@ class GroupConsumer:
     async def _close(self, consumer: Consumer[TopicMessage]) -> None:
         try:
             await consumer.aclose()
-        except (RetryableError, OutcomeUnknown, LostError, NotHolder, NotFound):
+        except RetryableError, OutcomeUnknown, LostError, NotHolder, NotFound:
             return  # uncommitted messages are delivered again

@@ -51,7 +51,7 @@ MakeProcess = Callable[[str, int, DetachedConfig | None], ClientProcess]
 class Taker:
     """A process that has the session of a job for a moment."""
 
-    def __init__(self, contest: "Contest", process: ClientProcess) -> None:
+    def __init__(self, contest: Contest, process: ClientProcess) -> None:
         self._contest, self._rng, self.process = contest, contest.rng, process
         self._token: FencingToken | None = None
         process.on_start = partial(process.later, MILLISECOND, self._acquire)
@@ -106,7 +106,7 @@ class Taker:
 class Worker:
     """A process that works for whichever session holds the resource.  To its lease, it is the client and its driver."""
 
-    def __init__(self, contest: "Contest", process: ClientProcess) -> None:
+    def __init__(self, contest: Contest, process: ClientProcess) -> None:
         self._contest, self._rng, self.process = contest, contest.rng, process
         self._token = FencingToken(0)
         process.on_start = self._look_later
@@ -178,7 +178,7 @@ class Worker:
 
     # --- the interface that `AsyncDetachedLease` uses -----------------------------------------------------------------------------
 
-    def driver(self) -> "Worker":
+    def driver(self) -> Worker:
         return self
 
     def full_path(self, path: str) -> str:
@@ -196,7 +196,7 @@ class Worker:
 class Operator:
     """A process that takes the resource away from its holder, mostly without force."""
 
-    def __init__(self, contest: "Contest", process: ClientProcess) -> None:
+    def __init__(self, contest: Contest, process: ClientProcess) -> None:
         self._contest, self._rng, self.process = contest, contest.rng, process
         process.on_start = self._look_later
 

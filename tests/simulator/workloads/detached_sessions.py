@@ -31,7 +31,7 @@ HOLDS_MS = (300, 1_500, 3_000)
 class Actor:
     """One process that uses the session of an attempt, or tries to."""
 
-    def __init__(self, job: "DetachedJob", process: ClientProcess, attempt: int) -> None:
+    def __init__(self, job: DetachedJob, process: ClientProcess, attempt: int) -> None:
         self.job = job
         self.process = process
         self.attempt = attempt

@@ -77,10 +77,10 @@ class Console:
     # --- the interface that `Leases` uses -----------------------------------------------------------------------------------------
 
     @property
-    def _core(self) -> "Console":
+    def _core(self) -> Console:
         return self
 
-    def driver(self) -> "Console":
+    def driver(self) -> Console:
         return self
 
     @property
@@ -90,23 +90,23 @@ class Console:
     def open(self) -> None:
         self.session.open(self.process.now_ms())
 
-    def ask(self, query: Query, *, timeout_ms: int | None = None) -> "asyncio.Future[Any]":
+    def ask(self, query: Query, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
         return self._future_for(self.session.ask(query, self.process.now_ms(), timeout_ms=timeout_ms))
 
-    def renew(self, session: SessionId, generation: int, *, timeout_ms: int | None = None) -> "asyncio.Future[Any]":
+    def renew(self, session: SessionId, generation: int, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
         return self._future_for(self.session.renew(session, generation, self.process.now_ms(), timeout_ms=timeout_ms))
 
-    def command(self, command: Command) -> "asyncio.Future[Any]":
+    def command(self, command: Command) -> asyncio.Future[Any]:
         return self.start(command)[1]
 
-    def start(self, command: Command, *, timeout_ms: int | None = None) -> "tuple[CallId, asyncio.Future[Any]]":
+    def start(self, command: Command, *, timeout_ms: int | None = None) -> tuple[CallId, asyncio.Future[Any]]:
         call = self.session.command(command, self.process.now_ms(), timeout_ms=timeout_ms)
         return call, self._future_for(call)
 
     def cancel(self, call: CallId) -> None:
         self.session.cancel(call, self.process.now_ms())
 
-    def _future_for(self, call: CallId) -> "asyncio.Future[Any]":
+    def _future_for(self, call: CallId) -> asyncio.Future[Any]:
         future = self._loop.create_future()
 
         def resolve(outcome: Outcome) -> None:
@@ -124,7 +124,7 @@ class Console:
 class Holding:
     """One cycle of a program: it acquires one resource, renews the lease a few times, and releases it or lets it expire."""
 
-    def __init__(self, http: "HttpLeases", name: str, drift: float, ended: Callable[[], None]) -> None:
+    def __init__(self, http: HttpLeases, name: str, drift: float, ended: Callable[[], None]) -> None:
         self._http, self._rng, self._name, self._drift, self._ended = http, http.rng, name, drift, ended
         rng, owner = http.rng, Owner(name, 0, name)
         kind = rng.choice(list(PATHS))

@@ -8,7 +8,6 @@ so that each effect can be found in the log.
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from coord_core.client.session.session import CallId, ClientSession, Outcome, SessionState
 from coord_core.errors import CoordError, OutcomeUnknown
@@ -32,8 +31,8 @@ from tests.simulator.history import History
 from tests.simulator.simulator import MILLISECOND, Violation
 from tests.simulator.workloads.topics import TopicWorker
 
-Registers: TypeAlias = History[models.RegisterAction, models.RegisterOutcome]
-Locks: TypeAlias = History[models.LockAction, models.LockOutcome]
+type Registers = History[models.RegisterAction, models.RegisterOutcome]
+type Locks = History[models.LockAction, models.LockOutcome]
 
 LOCKS = ("/locks/a", "/locks/b", "/locks/c")
 VALUES = ("/values/x", "/values/y", "/values/z")

@@ -15,9 +15,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 PORT = 7400
 _CLONE_NEWNET = 0x40000000
@@ -103,7 +100,7 @@ class Namespaces:
     def command(self, host: str, command: Sequence[str]) -> list[str]:
         return ["nsenter", f"--net={self._namespaces[host].path}", "--", *command]
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Call `work` in a thread of the hub's namespace.  Threads that `work` starts inherit the namespace."""
         return self._watcher.submit(work).result()
 

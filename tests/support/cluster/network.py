@@ -7,13 +7,11 @@ tests.  A *host* is a name.  Nodes and clients run on hosts, and traffic is bloc
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from coord_core.server.ports import reserve
 from coord_core.testing.proxies import Proxies
 from tests.support.cluster.namespaces import Namespaces, NotAllowed
-
-T = TypeVar("T")
 
 
 class Network(Protocol):
@@ -29,7 +27,7 @@ class Network(Protocol):
     def command(self, host: str, command: Sequence[str]) -> list[str]:
         """Return the command line that runs `command` on a host."""
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Call `work` in a place that reaches all hosts despite partitions, to observe them."""
 
     def block(self, links: Iterable[tuple[str, str]]) -> None:
@@ -69,7 +67,7 @@ class OneMachine(Proxies):
     def command(self, host: str, command: Sequence[str]) -> list[str]:
         return list(command)
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         return work()
 
 
@@ -91,7 +89,7 @@ class Loopback:
     def command(self, host: str, command: Sequence[str]) -> list[str]:
         return list(command)
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         return work()
 
     def block(self, links: Iterable[tuple[str, str]]) -> None:

@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import coord_core
 from coord_core.client.operators.status import ask_cluster
@@ -25,8 +25,6 @@ from tests.support.cluster.network import Network, both_ways, one_way, open_netw
 from tests.support.databases.selected_engine import new_engine
 from tests.support.dev_cluster import COORD
 from tests.support.waiting import until
-
-T = TypeVar("T")
 
 #: The timeout for operations that take a healthy cluster a second, with a margin for a busy machine.
 TIMEOUT_S = 90.0
@@ -79,7 +77,7 @@ class Nodes:
         file.chmod(0o600)
         return ["--token-file", str(file)]
 
-    def __enter__(self) -> "Nodes":
+    def __enter__(self) -> Nodes:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -161,7 +159,7 @@ class Nodes:
         shutil.rmtree(self.data(name))
         self._start(name, ["--join", self.network.address(by), "--replace"])
 
-    def run_client(self, host: str, command: Sequence[str], **more: Any) -> "subprocess.Popen[bytes]":
+    def run_client(self, host: str, command: Sequence[str], **more: Any) -> subprocess.Popen[bytes]:
         """Start a client process on its host."""
         process: subprocess.Popen[bytes] = subprocess.Popen(tied_to_parent(self.network.command(host, command)), **more)
         self._others = [*(other for other in self._others if other.poll() is None), process]
@@ -194,7 +192,7 @@ class Nodes:
             shutil.rmtree(self.directory, ignore_errors=True)
 
     @staticmethod
-    def _kill_processes(processes: Iterable["subprocess.Popen[bytes]"]) -> None:
+    def _kill_processes(processes: Iterable[subprocess.Popen[bytes]]) -> None:
         for process in processes:
             if process.poll() is None:
                 with contextlib.suppress(ProcessLookupError):
@@ -266,7 +264,7 @@ class Nodes:
 
         return self.network.run(connect_client)
 
-    def watch(self, work: Callable[[], T]) -> T:
+    def watch[T](self, work: Callable[[], T]) -> T:
         return self.network.run(work)
 
 

@@ -26,7 +26,7 @@ class Writer:
         self._tried: dict[str, int] = {}
         self.acknowledged = 0
 
-    def __enter__(self) -> "Writer":
+    def __enter__(self) -> Writer:
         self._thread.start()
         return self
 

@@ -29,7 +29,7 @@ def redis_server(*options: str) -> Iterator[str]:
             process.wait(_TIMEOUT_S)
 
 
-def _wait_for_redis(socket: str, process: "subprocess.Popen[bytes]") -> None:
+def _wait_for_redis(socket: str, process: subprocess.Popen[bytes]) -> None:
     end = time.monotonic() + _TIMEOUT_S
     with redis.Redis(unix_socket_path=socket) as client:
         while True:

@@ -67,7 +67,7 @@ class PostgreSQL(ServerProcess):
             command += ["-c", setting]
         super().__init__(command, directory, lambda: _is_responding(self.url), user=_user_of_postgresql())
 
-    def follow(self, primary: "PostgreSQL") -> None:
+    def follow(self, primary: PostgreSQL) -> None:
         """Reinitialize this server as a standby of `primary`."""
         self.end(signal.SIGQUIT)
         shutil.rmtree(self.data, ignore_errors=True)
@@ -234,7 +234,7 @@ class MariaDB(ServerProcess):
         listening += ["--log-bin", "--sync-binlog=1"]
         super().__init__([program("mariadbd"), *common, *listening, *options], directory, lambda: _is_responding(self.url))
 
-    def follow(self, primary: "MariaDB") -> None:
+    def follow(self, primary: MariaDB) -> None:
         """Start as a replica.  Both servers need `--log-slave-updates`."""
         self.start()
         self.execute("SET GLOBAL gtid_slave_pos = @@GLOBAL.gtid_binlog_pos")

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from coord_core.access import covering
 from coord_core.cli.commands.config import warnings_of
@@ -75,7 +75,7 @@ class Passed:
     text: str
 
 
-CheckResult: TypeAlias = Passed | Finding
+type CheckResult = Passed | Finding
 
 
 def _check_settings(facts: Facts) -> Iterator[CheckResult]:

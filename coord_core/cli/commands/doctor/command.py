@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -20,12 +20,10 @@ if TYPE_CHECKING:
     from coord_core.cli.commands.doctor.checks import CheckResult
     from coord_core.cli.commands.doctor.facts import Facts
 
-T = TypeVar("T")
-
 
 class _ResultRow(NamedTuple):
     check: str
-    check_result: "CheckResult"
+    check_result: CheckResult
 
     @property
     def level(self) -> str:
@@ -81,7 +79,7 @@ def doctor(settings: Settings, config_file: Path | None) -> None:
     from coord_core.cli.commands.doctor.facts import gather, own_node
     from coord_core.cli.logs import log_as_command
 
-    async def run() -> "Facts":
+    async def run() -> Facts:
         asyncio.get_running_loop().set_default_executor(AbandonableThreads())
         return await gather(settings, own_node(config_file))
 
@@ -114,7 +112,7 @@ def _row_as_json(row: _ResultRow) -> dict[str, str]:
     return {"check": row.check, "level": row.level, "what": what, "to_do": "".join(to_do)}
 
 
-def _format_row(row: _ResultRow) -> "Text":
+def _format_row(row: _ResultRow) -> Text:
     """Return one line, with the advice below it."""
     from rich.text import Text
 
@@ -132,7 +130,7 @@ class AbandonableThreads(ThreadPoolExecutor):
     interpreter waits at its end for the threads of a usual executor.
     """
 
-    def submit(self, call: Callable[..., T], /, *arguments: Any, **more: Any) -> "Future[T]":
+    def submit[T](self, call: Callable[..., T], /, *arguments: Any, **more: Any) -> Future[T]:
         result: Future[T] = Future()
 
         def run() -> None:

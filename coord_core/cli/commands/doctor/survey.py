@@ -227,7 +227,7 @@ async def _detect_protocol(host: str, port: int, tls: ssl.SSLContext | None) -> 
         try:
             async with asyncio.timeout(ANSWER_S):
                 reader, writer = await asyncio.open_connection(host, port, ssl=tls)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         with closing(writer), suppress(OSError):
             writer.write(request)
@@ -243,7 +243,7 @@ def _protocol_of_response(answer: bytes) -> str:
     try:
         first, *_ = FrameParser(CLIENT_FRAME_BYTES_MAX).feed(answer)
         decode_server(first)
-    except (CoordError, ValueError):  # ValueError means that the response has no complete frame
+    except CoordError, ValueError:  # ValueError means that the response has no complete frame
         return "other"
     return "coord"
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, RemoteDisconnected
 from socket import IPPROTO_TCP, SHUT_RDWR, SOCK_STREAM, TCP_NODELAY, create_connection, getaddrinfo, socket
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -26,8 +26,7 @@ from coord_core.storage.engine.etcd.url import EtcdOptions
 from coord_core.storage.engine.password_source import PasswordSource
 
 #: A comparison or an operation of a request, in its JSON form.
-Part: TypeAlias = dict[str, Any]
-T = TypeVar("T")
+type Part = dict[str, Any]
 
 #: gRPC status codes.
 INVALID_ARGUMENT, PERMISSION_DENIED, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, OUT_OF_RANGE, UNAUTHENTICATED = 3, 7, 8, 9, 11, 16
@@ -163,7 +162,7 @@ class EtcdLink:
     request there, so a request must be safe to execute twice, or late.
     """
 
-    def __init__(self, client: EtcdClient, timeout_s: float, opened: Callable[["EtcdLink"], object] | None = None) -> None:
+    def __init__(self, client: EtcdClient, timeout_s: float, opened: Callable[[EtcdLink], object] | None = None) -> None:
         """`opened` is called with each new connection, before its first request."""
         self._client = client
         self._timeout_s = timeout_s
@@ -185,7 +184,7 @@ class EtcdLink:
         """Read a key, or all from `start` up to `end` (exclusive).  For errors, see `run`."""
         return self.run(lambda _: self.exchange("kv/range", {"key": start, "range_end": end, **options}, FoundKeys))
 
-    def run(self, work: Callable[["EtcdLink"], T]) -> T:
+    def run[T](self, work: Callable[[EtcdLink], T]) -> T:
         """Call `work`, which uses `exchange`, with a connection.  Call it again if a member does not answer.
 
         Raises `Unavailable` if no member has answered; then the outcome is unknown.  Raises `Refusal` and `NoSpace`.
@@ -207,14 +206,14 @@ class EtcdLink:
                     self._drop_connection()  # never reuse the connection: a late response to this request may still arrive on it
                     if not was_open or isinstance(error, _MemberUnavailable | TimeoutError):
                         self._failures += 1
-                except (Refusal, NoSpace):
+                except Refusal, NoSpace:
                     raise
                 except BaseException:
                     self._drop_connection()
                     raise
         raise Unavailable(f"the etcd does not answer ({'; '.join(dict.fromkeys(reasons)) or 'the connection is closed'})")
 
-    def exchange(self, method: str, request: Part, answer: type[T]) -> T:
+    def exchange[T](self, method: str, request: Part, answer: type[T]) -> T:
         """Send a request on the current connection, and return its response.  Only inside `run`."""
         if self._client.token is None:
             self._log_in()
@@ -315,7 +314,7 @@ class EtcdLink:
             login = _Login()  # authentication is not enabled
         self._client.token = login.token
 
-    def _send(self, method: str, request: Part, answer: type[T]) -> T:
+    def _send[T](self, method: str, request: Part, answer: type[T]) -> T:
         assert self._connection is not None
         headers = {"Content-Type": "application/json"}
         if self._client.token:

@@ -55,7 +55,7 @@ class EtcdHistory(msgspec.Struct, frozen=True, array_like=True):
     #: The index of etcd's own Raft log.  0: not known.
     raft_index: int = 0
 
-    def follows(self, earlier: "EtcdHistory") -> bool:
+    def follows(self, earlier: EtcdHistory) -> bool:
         """Whether this is a later moment, or the same, of the same history."""
         if self.cluster_id != earlier.cluster_id or self.revision < earlier.revision:
             return False

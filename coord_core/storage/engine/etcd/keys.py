@@ -49,7 +49,7 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
     crc: int
 
     @classmethod
-    def of(cls, bootstrap: Bootstrap) -> "Founding":
+    def of(cls, bootstrap: Bootstrap) -> Founding:
         data = encode(bootstrap)
         return cls(FORMAT, bootstrap.identity.cluster_id, data, founding_crc(data))
 

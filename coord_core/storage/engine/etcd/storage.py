@@ -15,7 +15,6 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar
 
 import msgspec
 
@@ -54,7 +53,6 @@ from coord_core.types import LogIndex, TopicNumber
 
 logger = logging.getLogger("coord.server")
 
-T = TypeVar("T")
 
 #: The number of expired topic record rows that the active node deletes at a time.
 IDLE_ROWS = 64
@@ -318,7 +316,7 @@ class EtcdStorage(OwnerCalls):
 
     # --- internals ----------------------------------------------------------------------------------------------------------------
 
-    def _try_once(self, work: Callable[[], T]) -> T:
+    def _try_once[T](self, work: Callable[[], T]) -> T:
         """Do the work.  Raises `Unavailable` if the etcd cannot do it at the moment."""
         self._check_open()
         try:
@@ -332,7 +330,7 @@ class EtcdStorage(OwnerCalls):
             self._health.mark_full()
             raise Unavailable(f"the etcd has used up its quota, and refuses all writes. {ADVICE}") from error
 
-    def _retry_until_done(self, work: Callable[[], T], link: EtcdLink | None = None) -> T:
+    def _retry_until_done[T](self, work: Callable[[], T], link: EtcdLink | None = None) -> T:
         """Retry `work` until the etcd has done it.  `link`: the connection that it uses, if not the writer's."""
         link = link or self._link
         attempts = Attempts("etcd", self._closing)

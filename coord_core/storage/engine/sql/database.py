@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Lock, RLock
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import sqlalchemy as sa
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, ProgrammingError, SQLAlchemyError
@@ -23,7 +23,7 @@ from coord_core.storage.engine.sql.options import EngineOptions
 from coord_core.storage.engine.sql.primary import connect, fileno_of, hang_up
 from coord_core.storage.engine.sql.tables import Tables
 
-Kind: TypeAlias = Literal["postgresql", "mysql"]
+type Kind = Literal["postgresql", "mysql"]
 
 #: A server that does not answer for this long counts as lost.
 _NETWORK_TIMEOUT_S = 5
@@ -318,7 +318,7 @@ class DatabaseLink:
                 yield connection
             self._check_confirmed(connection)
 
-    def run_short(self, statement: "sa.Select[Any] | sa.Update") -> Sequence[Sequence[Any]]:
+    def run_short(self, statement: sa.Select[Any] | sa.Update) -> Sequence[Sequence[Any]]:
         """Run a transaction of one statement, whose parameters are numbers, and return its rows.
 
         PostgreSQL gets it in one message, and commits it by itself, even if this process freezes meanwhile.
@@ -353,7 +353,7 @@ class DatabaseLink:
         self._is_unconfirmed = False
         try:
             connection = self._engine.connect()
-        except (DBAPIError, self._database.driver_error, InvalidConfig):
+        except DBAPIError, self._database.driver_error, InvalidConfig:
             raise
         except Exception as error:
             raise self._database.unusable(error) from error
@@ -408,7 +408,7 @@ class DatabaseLink:
         try:
             with connection.begin():
                 connection.execute(sa.select(sa.literal_column("1")))
-        except (DBAPIError, self._database.driver_error):
+        except DBAPIError, self._database.driver_error:
             self._drop_connection()
 
     def busy_s(self) -> float:

@@ -49,7 +49,7 @@ def parse(text: str) -> EngineOptions:
         )
     try:
         url = make_url(_with_hosts_in_query(text.strip()))
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         message = "the engine's URL is not valid; it looks like postgresql://user:password@host:5432/database"
         raise InvalidConfig(message, faults=[message]) from None
     unknown = sorted(key for key in url.query if key.startswith("coord_") and key not in (_SCHEMA, _REPLICATION))
@@ -65,7 +65,7 @@ def parse(text: str) -> EngineOptions:
     url = url.set(drivername=_DRIVERS.get(url.get_backend_name(), url.drivername))
     if url.get_backend_name() == "postgresql":
         url = _without_non_libpq_options(url)
-    return EngineOptions(url, schema, cast("Replication | None", replication))
+    return EngineOptions(url, schema, cast(Replication | None, replication))
 
 
 def _without_non_libpq_options(url: URL) -> URL:

@@ -3,7 +3,7 @@
 import logging
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
@@ -15,7 +15,6 @@ from coord_core.storage.engine.sql.database import Database, DatabaseLink
 
 logger = logging.getLogger("coord.server")
 
-T = TypeVar("T")
 
 #: The maximum number of consecutive attempts that may fail with a duplicate key.
 _CONFLICTS_MAX = 5
@@ -33,7 +32,7 @@ class DatabaseTransactions:
         #: Set when the storage is open.  From then on, a refused login or right is recorded here, and raises `Unavailable`.
         self.problems: Problems | None = None
 
-    def once(self, link: DatabaseLink, work: Callable[[], T]) -> T:
+    def once[T](self, link: DatabaseLink, work: Callable[[], T]) -> T:
         """Do the work.  Raises `Unavailable` if the database does not answer."""
         self.check_open()
         self._watch_for_hangs(link)
@@ -55,7 +54,7 @@ class DatabaseTransactions:
             self.problems.refused(error.message)
         return error
 
-    def in_transaction(self, link: DatabaseLink, work: Callable[[Connection], T]) -> T:
+    def in_transaction[T](self, link: DatabaseLink, work: Callable[[Connection], T]) -> T:
         """Do the work in a transaction.  Raises `Unavailable` if the database does not answer."""
 
         def transaction() -> T:
@@ -64,7 +63,7 @@ class DatabaseTransactions:
 
         return self.once(link, transaction)
 
-    def until_done(self, link: DatabaseLink, work: Callable[[Connection], T]) -> T:
+    def until_done[T](self, link: DatabaseLink, work: Callable[[Connection], T]) -> T:
         """Run `work` in a transaction, and retry until the database has committed it."""
         attempts, conflicts = Attempts("database", self._closing), 0
         while True:

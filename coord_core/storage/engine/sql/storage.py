@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 import msgspec
 import sqlalchemy as sa
@@ -31,8 +30,6 @@ from coord_core.storage.record_table import RecordStatements, RecordTable, read_
 from coord_core.storage.shared import FollowedEntries, FollowedSnapshot, LogPosition, Ownership
 from coord_core.storage.snapshots import Chunk, Staging, chunk_crc
 from coord_core.types import LogIndex, TopicNumber
-
-T = TypeVar("T")
 
 #: The number of old snapshot chunks, and of expired topic record rows, that the active node deletes at a time when it is idle.
 IDLE_ROWS = 16

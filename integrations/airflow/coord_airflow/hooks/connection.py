@@ -20,13 +20,13 @@ from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
+from airflow.sdk import Connection
+
 from coord_core import typos
 from coord_core.errors import InvalidUrl
 from coord_core.text import escape_log
 
 if TYPE_CHECKING:
-    from airflow.sdk import Connection
-
     from coord_core.client.url import ClientUrl
 
 logger = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ _TOKEN_IN_HOST_MESSAGE = (
 )
 
 
-def parse_connection(connection: "Connection") -> "ClientUrl":
+def parse_connection(connection: Connection) -> ClientUrl:
     """Return the cluster's URL, and log a warning that names ignored extras.  Raises `InvalidUrl`."""
     from coord_core.client.url import parse_url
 
@@ -72,7 +72,7 @@ def parse_connection(connection: "Connection") -> "ClientUrl":
     return url
 
 
-def url_of(connection: "Connection") -> str:
+def url_of(connection: Connection) -> str:
     """Return the URL that a connection's fields describe.  Raises `InvalidUrl` if a field is wrong or would be ignored."""
     extra = connection.extra_dejson
     options, tls = _url_options(extra), _parse_boolean("tls", extra.get("tls"))
@@ -91,7 +91,7 @@ def url_of(connection: "Connection") -> str:
     return f"{scheme}://{token}{rest}"
 
 
-def _check_namespace(connection: "Connection") -> None:
+def _check_namespace(connection: Connection) -> None:
     """Refuse a typo in the schema, and a namespace among the extras: tasks would take other locks than they should."""
     schema = connection.schema or ""
     if typo := typos.in_namespace(schema, is_encoded=False):
@@ -104,7 +104,7 @@ def _check_namespace(connection: "Connection") -> None:
             raise InvalidUrl(message, part="namespace")
 
 
-def _format_nodes(connection: "Connection") -> str:
+def _format_nodes(connection: Connection) -> str:
     """Return the nodes with their ports.  A namespace may follow them if nothing would be appended to it."""
     nodes, slash, path = (connection.host or "").rstrip("/").partition("/")
     if "?" in nodes + path or (path and connection.schema):

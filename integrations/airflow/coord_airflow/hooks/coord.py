@@ -4,6 +4,8 @@ Rule: a hook reads the connection once.  Code that runs when a task is killed mu
 moment may never return.
 """
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import asyncio
 import contextlib
 import math
@@ -59,10 +61,10 @@ class CoordHook(BaseHook):
         self._while_waiting: Callable[..., contextlib.AbstractContextManager[None]] = lambda *_: contextlib.nullcontext()
 
     @property
-    def _url(self) -> "ClientUrl":
+    def _url(self) -> ClientUrl:
         return self._load_connection()
 
-    def _load_connection(self) -> "ClientUrl":
+    def _load_connection(self) -> ClientUrl:
         """Return the cluster's URL.  Only the first call asks Airflow for the connection.
 
         Raises `AirflowNotFoundException` or, if a field of the connection is wrong, `InvalidUrl`.
@@ -71,14 +73,14 @@ class CoordHook(BaseHook):
             self._parsed_url = parse_connection(self.get_connection(self.coord_conn_id))
         return self._parsed_url
 
-    async def _aurl(self) -> "ClientUrl":
+    async def _aurl(self) -> ClientUrl:
         """`_url` for triggers: does not block the event loop."""
         if self._parsed_url is None:
             # Shielded because the triggerer of Airflow 3.1 exits if a request is cancelled before its response arrives.
             self._parsed_url = parse_connection(await asyncio.shield(self.aget_connection(self.coord_conn_id)))
         return self._parsed_url
 
-    def get_conn(self) -> "Client":
+    def get_conn(self) -> Client:
         """Return this hook's client, which offers everything that the cluster can do.
 
             CoordHook().get_conn().rate_limiter("/api/geocoder", rate=5).try_acquire()
@@ -89,7 +91,7 @@ class CoordHook(BaseHook):
             self._client = self.open()
         return self._client
 
-    def open(self, *, ttl: Seconds | None = None, label: str = "", detached: "Detached | None" = None) -> "Client":
+    def open(self, *, ttl: Seconds | None = None, label: str = "", detached: Detached | None = None) -> Client:
         """Return a new client with its own session.
 
             with CoordHook().open(label="geocoder") as client:
@@ -99,7 +101,7 @@ class CoordHook(BaseHook):
         """
         return coord_core.Client(_with_ttl(self._url, ttl), label=label, detached=detached)
 
-    async def aopen(self, *, ttl: Seconds | None = None, label: str = "", detached: "Detached | None" = None) -> "AsyncClient":
+    async def aopen(self, *, ttl: Seconds | None = None, label: str = "", detached: Detached | None = None) -> AsyncClient:
         """`open` for triggers."""
         return coord_core.AsyncClient(_with_ttl(await self._aurl(), ttl), label=label, detached=detached)
 
@@ -118,8 +120,8 @@ class CoordHook(BaseHook):
         timeout: Seconds | None = None,
         label: str = "",
         on_busy: Literal["wait", "skip"] = "wait",
-        order: "Order | None" = None,
-    ) -> Iterator["Grant"]:
+        order: Order | None = None,
+    ) -> Iterator[Grant]:
         """Wait for a lock and hold it while the `with` block runs.
 
             with CoordHook().lock("/warehouse/orders", timeout=600) as held:
@@ -156,7 +158,7 @@ class CoordHook(BaseHook):
                 yield grant
             self.log.info("released %s", escaped(name))
 
-    def _acquire_and_log_wait(self, lock: "DistributedLock", timeout: Seconds | None) -> "Grant | None":
+    def _acquire_and_log_wait(self, lock: DistributedLock, timeout: Seconds | None) -> Grant | None:
         """Return None after `timeout`.  If the first try fails, log why the task waits."""
         from coord_core.client.arguments import acquire_wait_ms
 
@@ -174,7 +176,7 @@ class CoordHook(BaseHook):
             self.log.warning("cannot take %s yet: %s; waiting", escaped(lock.path), error)
         return lock.acquire(max(0, deadline_s - time.monotonic()))
 
-    def _acquire_or_skip(self, lock: "DistributedLock", timeout: Seconds | None, label: str) -> "Grant | None":
+    def _acquire_or_skip(self, lock: DistributedLock, timeout: Seconds | None, label: str) -> Grant | None:
         """Return None after `timeout`.  Raises `AirflowSkipException` if another task has the lock."""
         deadline_s = math.inf if timeout is None else time.monotonic() + duration("timeout", timeout)
         while True:
@@ -191,7 +193,7 @@ class CoordHook(BaseHook):
                 return grant
             time.sleep(min(_RETRY_DELAY_S, left_s))
 
-    def leader(self, election: str) -> "Candidate | None":
+    def leader(self, election: str) -> Candidate | None:
         """Return the leader of an election, or None if there is none.  The read is linearizable.
 
             leader = CoordHook().leader("/airflow/leader")
@@ -232,7 +234,7 @@ class CoordHook(BaseHook):
         """
         return self.get_conn().topic(topic).publish(value, headers, key, once=once, fence=fence).offset
 
-    def read(self, topic: str, start: int, end: int | None = None) -> "list[TopicMessage]":
+    def read(self, topic: str, start: int, end: int | None = None) -> list[TopicMessage]:
         """Return the messages of a topic from offset `start` up to, not including, `end`.  Without `end`: the message at `start`.
 
             [message] = CoordHook().read("/loaded", offset)
@@ -262,9 +264,9 @@ def _current_task_label() -> str:
     """Return the label of the task that runs in this process, or "" if there is none."""
     try:
         return label_of(get_current_context()["ti"])
-    except (RuntimeError, AirflowException):
+    except RuntimeError, AirflowException:
         return ""
 
 
-def _with_ttl(url: "ClientUrl", ttl: Seconds | None) -> "ClientUrl":
+def _with_ttl(url: ClientUrl, ttl: Seconds | None) -> ClientUrl:
     return url if ttl is None else replace(url, ttl_ms=round(duration("ttl", ttl) * 1000))

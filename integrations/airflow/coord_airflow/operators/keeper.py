@@ -4,6 +4,8 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
+from airflow.sdk import Context
+
 from coord_airflow.compat import AirflowFailException
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
 from coord_airflow.hooks.coord import CoordHook
@@ -14,8 +16,6 @@ from coord_airflow.templates import template
 from coord_core.errors import RetryableError
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_airflow.triggers.keeper import KeeperTrigger
 
 
@@ -35,15 +35,15 @@ class KeeperOperator(HoldLimit):
         self.as_teardown()
 
     @abstractmethod
-    def _trigger(self, **arguments: Any) -> "KeeperTrigger":
+    def _trigger(self, **arguments: Any) -> KeeperTrigger:
         """Return the trigger that renews the lock or permits.  `arguments` includes the items of `held`."""
 
-    def pre_execute(self, context: "Context") -> None:
+    def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         others = [task for task in context["dag"].tasks if task.task_id != self.task_id]
         self._keepers = [task.task_id for task in others if issubclass(task.operator_class, KeeperOperator)]
 
-    def execute(self, context: "Context") -> None:
+    def execute(self, context: Context) -> None:
         output(self.held, "held", has=self._kind)
         teardowns = [task.task_id for task in self.get_flat_relatives() if task.is_teardown]
         if teardowns:
@@ -58,7 +58,7 @@ class KeeperOperator(HoldLimit):
             return
         self._defer_to_trigger()
 
-    def execute_complete(self, context: "Context", event: dict[str, Any]) -> None:
+    def execute_complete(self, context: Context, event: dict[str, Any]) -> None:
         """Finish if the lock is no longer held or all other tasks have ended.  Otherwise defer again: the event was too early."""
         if not self._is_resource_held():
             return

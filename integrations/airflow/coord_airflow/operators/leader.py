@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from airflow.sdk import Context
+
 from coord_airflow.runs.lease import is_end_remembered, remember_end
 from coord_airflow.section_end import SectionEnd
 from coord_airflow.session import QUARANTINE_S, Seconds, output
@@ -10,8 +12,6 @@ from coord_airflow.templates import template
 from coord_core.errors import LeadershipLost
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_core import Client
 
 
@@ -37,7 +37,7 @@ class ResignOperator(SectionEnd):
         super().__init__(quarantine=quarantine, **kwargs)
         self.leads = template("leads", leads, self)
 
-    def execute(self, context: "Context") -> None:
+    def execute(self, context: Context) -> None:
         if output(self.leads, "leads", has="election")["session"] is None:
             raise ValueError(
                 f"the deployment {self.leads['member']} leads, so only its agent can resign: remove {self.task_id}, or give the"
@@ -45,7 +45,7 @@ class ResignOperator(SectionEnd):
             )
         self._end_section(context, self.leads)
 
-    def _end(self, client: "Client", quarantine: float) -> None:
+    def _end(self, client: Client, quarantine: float) -> None:
         election, epoch = self.leads["election"], self.leads["epoch"]
         if client.election(election).enter().epoch == epoch:
             remember_end(client, self.leads)

@@ -57,7 +57,7 @@ class ReleaseLockOperator(ReleaseOperator):
 
     _kind = _releases = "lock"
 
-    def _release(self, client: "Client", handle: "DistributedLock", quarantine: float) -> None:
+    def _release(self, client: Client, handle: DistributedLock, quarantine: float) -> None:
         handle.release(quarantine=quarantine)
 
 
@@ -80,7 +80,7 @@ class LockKeeperOperator(KeeperOperator):
 
     _kind = "lock"
 
-    def _trigger(self, **arguments: Any) -> "LockKeeperTrigger":
+    def _trigger(self, **arguments: Any) -> LockKeeperTrigger:
         from coord_airflow.triggers.lock import LockKeeperTrigger
 
         return LockKeeperTrigger(**arguments)

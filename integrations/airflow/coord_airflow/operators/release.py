@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from airflow.sdk import Context
+
 from coord_airflow.holding import handle_of, name_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.lease import is_end_remembered, remember_end
@@ -19,8 +21,6 @@ from coord_airflow.templates import template
 from coord_core.errors import LockLost
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_core import Client
 
 #: Seconds between two requests to Airflow for the states of the section's tasks.
@@ -38,10 +38,10 @@ class ReleaseOperator(SectionEnd):
         self.held = template("held", held, self)
 
     @abstractmethod
-    def _release(self, client: "Client", handle: Any, quarantine: float) -> None:
+    def _release(self, client: Client, handle: Any, quarantine: float) -> None:
         """Release the lock or permits, so that they are free in `quarantine` seconds."""
 
-    def execute(self, context: "Context") -> None:
+    def execute(self, context: Context) -> None:
         own = [section for section in self._own_sections() if not section.begin.is_mapped]
         locks = RunLocks(context).of(own[0]) if len(own) == 1 and "dag" in context else []
         if len(locks) == 1 and (lock := locks[0]).wanted:  # After a deploy, `held` may be the lock of another section.
@@ -60,7 +60,7 @@ class ReleaseOperator(SectionEnd):
                 raise
             self.log.info("no task has worked under %s, and it is free already", name_of(self.held))
 
-    def _wait_for_tasks_under_lock(self, context: "Context") -> States:
+    def _wait_for_tasks_under_lock(self, context: Context) -> States:
         """Wait until the tasks of the section have ended, or the lock is lost.  Return their states.
 
         Airflow waits only for the tasks directly before this one.  In `[left, right] >> check >> unlock`, `check` ends as soon as
@@ -84,7 +84,7 @@ class ReleaseOperator(SectionEnd):
         with CoordHook(self.held["coord_conn_id"]).open() as client:
             return handle_of(client, self.held).is_held(self.held["token"])
 
-    def _end(self, client: "Client", quarantine: float) -> None:
+    def _end(self, client: Client, quarantine: float) -> None:
         token = self.held["token"]
         handle = handle_of(client, self.held)
         grant = handle.acquire(timeout=0)

@@ -43,7 +43,7 @@ class ReleaseSemaphoreOperator(ReleaseOperator):
 
     _kind = _releases = "semaphore"
 
-    def _release(self, client: "Client", handle: "DistributedSemaphore", quarantine: float) -> None:
+    def _release(self, client: Client, handle: DistributedSemaphore, quarantine: float) -> None:
         if quarantine:
             client.hand_off(quarantine)  # the permits stay taken until the session ends
         else:
@@ -60,7 +60,7 @@ class SemaphoreKeeperOperator(KeeperOperator):
 
     _kind = "semaphore"
 
-    def _trigger(self, **arguments: Any) -> "SemaphoreKeeperTrigger":
+    def _trigger(self, **arguments: Any) -> SemaphoreKeeperTrigger:
         from coord_airflow.triggers.semaphore import SemaphoreKeeperTrigger
 
         return SemaphoreKeeperTrigger(**arguments)

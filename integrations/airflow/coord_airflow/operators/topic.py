@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from datetime import date
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from airflow.sdk import BaseOperator
+from airflow.sdk import BaseOperator, Context
 
 from coord_airflow.fence import Fence
 from coord_airflow.hooks.coord import CoordHook
@@ -15,9 +15,6 @@ from coord_airflow.mapping import partial_with_path
 from coord_airflow.session import TaskSession, for_iteration
 from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import OutcomeUnknown
-
-if TYPE_CHECKING:
-    from airflow.sdk import Context
 
 
 class TopicPublishOperator(BaseOperator):
@@ -62,7 +59,7 @@ class TopicPublishOperator(BaseOperator):
         self.fence = template("fence", fence, self)
         self.coord_conn_id = coord_conn_id
 
-    def execute(self, context: "Context") -> int:
+    def execute(self, context: Context) -> int:
         topic, key = text("topic", self.topic), _text_or_bytes("key", self.key)
         headers: Any = {
             _text_or_bytes("headers", name): _text_or_bytes("headers", value) for name, value in (self.headers or {}).items()

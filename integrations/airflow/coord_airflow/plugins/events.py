@@ -113,7 +113,7 @@ class _Outbox:
         self._thread.join(FLUSH_S)
         self._is_abandoned = True
 
-    def _publish(self, hook: "CoordHook", topic: str) -> None:
+    def _publish(self, hook: CoordHook, topic: str) -> None:
         while (event := self._events.get()) is not None:
             try:
                 hook.publish(topic, json.dumps(event).encode(), key=event["dag_id"])

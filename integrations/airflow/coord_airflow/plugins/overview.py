@@ -8,7 +8,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from coord_core.client.operators.airflow_claims import CLAIMS, Claim, claim_of
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from coord_core import AsyncClient
 
 #: A client that holds or waits for a lock or semaphore, or is a candidate in an election.
-Party: TypeAlias = LockParty | SemaphoreParty | Candidate
+type Party = LockParty | SemaphoreParty | Candidate
 
 #: Maximum number of names listed per kind, internal ones included.  One request returns up to 1,000.
 _NAMES_MAX = 20_000
@@ -60,7 +60,7 @@ class Overview:
     incomplete: set[str] = field(default_factory=set)
 
 
-async def read_overview(client: "AsyncClient", rows_max: int) -> Overview:
+async def read_overview(client: AsyncClient, rows_max: int) -> Overview:
     """Return up to `rows_max` resources of each kind.  Raises `Unavailable` and `PermissionDenied`."""
     overview, elections = Overview(), set[str]()
     for kind in ("election", "lock", "semaphore"):
@@ -80,7 +80,7 @@ async def read_overview(client: "AsyncClient", rows_max: int) -> Overview:
     return overview
 
 
-async def _list_resources(client: "AsyncClient", prefix: str, kind: str, overview: Overview) -> list[Resource]:
+async def _list_resources(client: AsyncClient, prefix: str, kind: str, overview: Overview) -> list[Resource]:
     listing = await client.list_locks(prefix, limit=_NAMES_MAX, kinds=(kind,))
     rows = {row.path: row for row in listing.rows}
     if listing.next is not None:
@@ -104,7 +104,7 @@ def _is_internal(resource: Resource, elections: set[str]) -> bool:
     return _INTERNAL_PATH.match(resource.name) is not None or (is_of_agent and resource.row.kind == "lock")
 
 
-async def _read_details(client: "AsyncClient", resource: Resource) -> None:
+async def _read_details(client: AsyncClient, resource: Resource) -> None:
     if resource.row.kind == "election":
         resource.waiters = await client.election(resource.name).candidates(_WAITERS_MAX)
     elif resource.row.kind == "lock":
@@ -115,7 +115,7 @@ async def _read_details(client: "AsyncClient", resource: Resource) -> None:
         resource.permits_left_out = state.taken - sum(holder.permits for holder in state.holders)
 
 
-async def _read_sessions(client: "AsyncClient", numbers: Iterable[int]) -> dict[int, ListedSession]:
+async def _read_sessions(client: AsyncClient, numbers: Iterable[int]) -> dict[int, ListedSession]:
     """Read these sessions.  The cluster lists them only by ascending number, so each request starts at the next wanted one."""
     found, wanted = dict[int, ListedSession](), sorted(numbers)
     for _ in range(_SESSION_REQUESTS_MAX):
@@ -127,7 +127,7 @@ async def _read_sessions(client: "AsyncClient", numbers: Iterable[int]) -> dict[
     return found
 
 
-async def _read_claimed_intervals(client: "AsyncClient", overview: Overview, rows_max: int) -> None:
+async def _read_claimed_intervals(client: AsyncClient, overview: Overview, rows_max: int) -> None:
     """Read the last claims of each DAG: the cluster keeps those of 90 days, and each one takes a request."""
     listed, folders = await _list_resources(client, CLAIMS, "value", overview), defaultdict[str, list[str]](list)
     for each in listed:

@@ -42,7 +42,7 @@ class OtherLocks:
     def __bool__(self) -> bool:
         return bool(self._locks)
 
-    def check(self, client: "Client", wanted: Mapping[str, Any]) -> None:
+    def check(self, client: Client, wanted: Mapping[str, Any]) -> None:
         """Renew the other locks and detect deadlocks.  Call this periodically while waiting for `wanted`.  Raises `Deadlock`."""
         used: dict[int, Lease] = {}
         unused: dict[int, Lease] = {}
@@ -67,20 +67,20 @@ class OtherLocks:
                 " order, or together, with `locked_section`.  Then clear this task"
             )
 
-    def forget(self, client: "Client") -> None:
+    def forget(self, client: Client) -> None:
         """Delete the wait records.  Call this when the task no longer waits."""
         with contextlib.suppress(CoordError):  # If the deletion fails, the records expire by themselves.
             for _, session, _ in self._read_leases(client):
                 _wait_record(client, session).delete()
 
-    def _read_leases(self, client: "Client") -> Iterator[tuple[RunLock, int, Lease]]:
+    def _read_leases(self, client: Client) -> Iterator[tuple[RunLock, int, Lease]]:
         """Yield each lock that the run has, with the number of the session that holds it."""
         for lock in self._locks:
             if (held := lock.find(client)) and (holder := holder_of(client, held)) and holder.token == held["token"]:
                 yield lock, holder.session, lock.lease(held, works=False)
 
 
-def _find_wait_cycle(client: "Client", wanted: Mapping[str, Any], own: Collection[int], seen: frozenset[int]) -> list[str]:
+def _find_wait_cycle(client: Client, wanted: Mapping[str, Any], own: Collection[int], seen: frozenset[int]) -> list[str]:
     """Return the locks of the wait cycle back to one of the `own` sessions, if `wanted` cannot become free before these end."""
     cycle: list[str] = []
     stuck = 0
@@ -96,5 +96,5 @@ def _find_wait_cycle(client: "Client", wanted: Mapping[str, Any], own: Collectio
     return cycle if stuck + wanted.get("permits", 1) > wanted.get("limit", 1) else []
 
 
-def _wait_record(client: "Client", session: int) -> "DistributedValue":
+def _wait_record(client: Client, session: int) -> DistributedValue:
     return client.value(f"/airflow/waits/{session}")

@@ -63,7 +63,7 @@ class Lease:
     def hold_s(self) -> float:
         return max(HOLD_S_MIN, remaining_hold_s(self.hold, self.ttl, self.times_out))
 
-    def extend(self, client: "Client | None" = None) -> None:
+    def extend(self, client: Client | None = None) -> None:
         """Raises `LockLost` if the work has to stop, and the errors of every write."""
         with self.hook.open() if client is None else contextlib.nullcontext(client) as client:
             lease = _open(client, self.held, holder_of(client, self.held), self.name)
@@ -87,7 +87,7 @@ class Lease:
                         await lease.extend(self.hold_s(), lease=0 if self.name is None else None)
                     self._record(lease.remaining())
                     await asyncio.sleep(min(_INTERVAL_S, (lease.remaining() or self.hold_s()) / 10))
-                except (LockLost, UnsupportedVersion):
+                except LockLost, UnsupportedVersion:
                     raise
                 except (CoordError, TimeoutError) as error:
                     why = f"{name_of(self.held)} could not be renewed: {str(error) or 'no answer, or this process is busy'}"
@@ -113,7 +113,7 @@ async def keep_all(leases: list[Lease]) -> None:
             each.cancel()
 
 
-def is_usable(client: "Client", held: Mapping[str, Any]) -> bool:
+def is_usable(client: Client, held: Mapping[str, Any]) -> bool:
     """Return whether the run has the lock, and nobody is releasing it or taking it away."""
     try:
         _open(client, held, holder_of(client, held)).extend(0.001, lease=0)
@@ -122,19 +122,19 @@ def is_usable(client: "Client", held: Mapping[str, Any]) -> bool:
     return True
 
 
-def end_leases(client: "Client", held: Mapping[str, Any], within_s: float) -> None:
+def end_leases(client: Client, held: Mapping[str, Any], within_s: float) -> None:
     """End the leases of all tasks for good, also those of killed ones.  A task that still runs has `within_s` to stop."""
     with contextlib.suppress(LockLost, UnsupportedVersion):  # in both cases, there are none
         _open(client, held, holder_of(client, held)).end(everyone=True, within=within_s, final=True)
 
 
-def remember_end(client: "Client", began: Mapping[str, Any]) -> None:
+def remember_end(client: Client, began: Mapping[str, Any]) -> None:
     """Record in the cluster that the section still held its lock or leadership at its end."""
     with contextlib.suppress(LimitExceeded):  # The release must not fail because the cluster has too many values.
         client.value(end_record_path(began["session"]["name"], token_of(began))).set(b"", ttl=_RECORD_TTL_S)
 
 
-def is_end_remembered(client: "Client", began: Mapping[str, Any]) -> bool:
+def is_end_remembered(client: Client, began: Mapping[str, Any]) -> bool:
     return client.value(end_record_path(began["session"]["name"], token_of(began))).get() is not None
 
 

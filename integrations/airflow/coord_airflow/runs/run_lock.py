@@ -19,7 +19,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from coord_airflow.hold_limit import HoldLimit
 from coord_airflow.holding import hint_key, holders_of, name_of, session_of
@@ -35,7 +35,6 @@ from coord_core.text import escape_log
 if TYPE_CHECKING:
     from coord_core import Client
 
-_T = TypeVar("_T")
 logger = logging.getLogger("coord_airflow.run_lock")  # Keep this logger name: users' logging configurations may refer to it.
 escape_log(logger.name)
 
@@ -53,11 +52,11 @@ class RunLocks:
         self.sections = {section.begin.task_id: section for section in sections(context["dag"])}
         self._locks: dict[tuple[str, int], RunLock] = {}
 
-    def get(self, taker: Any, index: int) -> "RunLock":
+    def get(self, taker: Any, index: int) -> RunLock:
         section = self.sections.get(taker.task_id) or Section(taker, [], frozenset(), frozenset())
         return self._locks.setdefault((taker.task_id, index), RunLock(self, section, index))
 
-    def of(self, section: Section, asking: tuple[Any, int] | None = None, *, needs_all: bool = False) -> "list[RunLock]":
+    def of(self, section: Section, asking: tuple[Any, int] | None = None, *, needs_all: bool = False) -> list[RunLock]:
         """Return the locks of a section that a task needs: that of its item in a mapped task group, or else all.
 
         `asking`: the task and its map index, if it is not the running one.
@@ -87,7 +86,7 @@ class RunLock:
 
     # --- what the cluster says ----------------------------------------------------------------------------------------------------
 
-    def find(self, client: "Client") -> dict[str, Any] | None:
+    def find(self, client: Client) -> dict[str, Any] | None:
         """Return the lock in the form of the taker's output, if the run has it for this section, and tasks may work under it."""
         if self.owner is not self:
             return self.owner.find(client)
@@ -109,7 +108,7 @@ class RunLock:
         return TaskSession(f"{owner._folder()}/{owner._name}/{task}", ti.try_number, str(ti.id), label_of(ti))
 
     @cached_property
-    def owner(self) -> "RunLock":
+    def owner(self) -> RunLock:
         """The outermost section around this one that has the same path.  Only `locked_section` shares permits, within its block."""
         taker, members = self._taker, self.section.members
         order = list(taker.dag.task_dict)
@@ -124,7 +123,7 @@ class RunLock:
         same = (lock for lock in around if self.wanted and lock.wanted == self.wanted)
         return next((lock for lock in same if lock.sensor.coord_conn_id == self.sensor.coord_conn_id), self)
 
-    def _is_for_section(self, client: "Client", session: TaskSession, number: int) -> bool:
+    def _is_for_section(self, client: Client, session: TaskSession, number: int) -> bool:
         if session.name.startswith(self._folder()):
             turn = client.lock(turn_path(session)).holder()
             if turn is not None and turn.session == number:
@@ -242,7 +241,7 @@ class RunLock:
         release.held = held
         release._end_section(self._context, held, is_patient=False)
 
-    def beside(self) -> "list[RunLock]":
+    def beside(self) -> list[RunLock]:
         """Return the other locks that the run may hold while the taker waits."""
         locks = [lock for other, needs_all in self.section.others() for lock in self._run.of(other, needs_all=needs_all)]
         return [lock for lock in locks if lock is not self]
@@ -274,12 +273,12 @@ def _split_index(name: str) -> tuple[str, int]:
     return task_id, int(index) if index.isdecimal() else -1
 
 
-def retry_during_outage(call: Callable[[], _T], slot: Slot) -> _T:
+def retry_during_outage[T](call: Callable[[], T], slot: Slot) -> T:
     """Retry `call` until the cluster answers.  During an outage, leave the slot to tasks that need no lock."""
     while True:
         try:
             return call()
-        except (LockLost, LeadershipLost):
+        except LockLost, LeadershipLost:
             raise
         except (RetryableError, OutcomeUnknown, LostError) as error:
             logger.warning("%s; trying again", error)

@@ -36,10 +36,10 @@ class Section:
         """Return whether the task is inside a `with locked_section`.  Then it needs the lock, regardless of the DAG's edges."""
         return task_id in _wrapped_task_ids(self.begin)
 
-    def is_same_block(self, other: "Section") -> bool:
+    def is_same_block(self, other: Section) -> bool:
         return bool(_wrapped_task_ids(self.begin)) and _wrapped_task_ids(self.begin) == _wrapped_task_ids(other.begin)
 
-    def others(self) -> "list[tuple[Section, bool]]":
+    def others(self) -> list[tuple[Section, bool]]:
         """Return the sections whose locks the run may have while `begin` waits, and keeps until `begin` has succeeded.
 
         Each comes with a flag: whether that applies to all instances of its mapped `begin`.  Then it can be this section itself.

@@ -62,7 +62,7 @@ class Slot:
 
 
 @contextlib.contextmanager
-def yielding_slot(context: Any, client: "Client", lock: "DistributedLock") -> Iterator[None]:
+def yielding_slot(context: Any, client: Client, lock: DistributedLock) -> Iterator[None]:
     """Leave the slot if the body of the `with` statement waits for `lock` while a DAG run has it, and none of its tasks works.
 
     The task loses its place in the queue.  So it stays as long as the holder does not seem to need a slot.
@@ -95,7 +95,7 @@ def yielding_slot(context: Any, client: "Client", lock: "DistributedLock") -> It
         slot.leave(slot.reschedule_count)
 
 
-def _is_holder_idle(client: "Client", lock: "DistributedLock") -> bool:
+def _is_holder_idle(client: Client, lock: DistributedLock) -> bool:
     holder = lock.holder()
     session = None if holder is None else session_of(client, holder.session)
     if session is None or session.held_ms is None:
@@ -119,5 +119,5 @@ def has_triggerer() -> bool:
     try:
         with urlopen(f"{server}/api/v2/monitor/health", timeout=_HEALTH_TIMEOUT_S) as answer:
             return bool(json.load(answer)["triggerer"]["status"] == "healthy")
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return False

@@ -4,13 +4,13 @@ Rule: the number of requests does not depend on the number of tasks.
 """
 
 from collections.abc import Collection
-from typing import Any, TypeAlias
+from typing import Any
 
 from coord_airflow.internals import ask_supervisor, render_as
 from coord_airflow.runs.shape import Section, can_skip_others, is_in, mapped_group
 
 #: Task states by task id and map index (or -1).
-States: TypeAlias = dict[tuple[str, int], str | None]
+type States = dict[tuple[str, int], str | None]
 
 #: The states of tasks that Airflow does not start again by itself.
 ENDED = ("success", "failed", "skipped", "upstream_failed", "removed")

@@ -44,7 +44,7 @@ class Interruptible(BaseSensorOperator):
             self._executes = False
 
 
-def defer_until(sensor: BaseSensorOperator, deadline: float, trigger: "BaseTrigger") -> NoReturn:
+def defer_until(sensor: BaseSensorOperator, deadline: float, trigger: BaseTrigger) -> NoReturn:
     """Let `trigger` wait in the triggerer; a worker then continues in `execute_complete`.
 
     `deadline`: in Unix time.  Raises `timed_out` if it has passed.

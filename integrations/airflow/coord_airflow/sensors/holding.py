@@ -21,7 +21,7 @@ from concurrent import futures
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn
 
-from airflow.sdk import PokeReturnValue
+from airflow.sdk import Context, PokeReturnValue
 
 from coord_airflow.compat import AirflowFailException, AirflowRescheduleException, AirflowSkipException, AirflowTaskTimeout, conf
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
@@ -40,8 +40,6 @@ from coord_core.errors import CoordError, InvalidRequest, LostError, OutcomeUnkn
 from coord_core.text import escape_log, escaped
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_airflow.triggers.base import SessionTrigger
     from coord_core import Client, DistributedLock, DistributedSemaphore, Grant
 
@@ -136,7 +134,7 @@ class HoldingSensor(HoldLimit, Interruptible):
         """Return the description of the lock or permits to take, as in the task's output."""
 
     @abstractmethod
-    def _handle(self, client: "Client") -> "DistributedLock | DistributedSemaphore":
+    def _handle(self, client: Client) -> DistributedLock | DistributedSemaphore:
         """Return the client's handle of the lock or semaphore."""
 
     @abstractmethod
@@ -144,7 +142,7 @@ class HoldingSensor(HoldLimit, Interruptible):
         """Return a log text that names the holder; None if the sensor can expect to get the lock, as for `held_by_another`."""
 
     @abstractmethod
-    def _trigger(self, **common: Any) -> "SessionTrigger":
+    def _trigger(self, **common: Any) -> SessionTrigger:
         """Return the trigger that waits for the same lock or permits; `common` are the arguments that all these triggers have."""
 
     # --- methods that Airflow calls -----------------------------------------------------------------------------------------------
@@ -162,11 +160,11 @@ class HoldingSensor(HoldLimit, Interruptible):
                 field="trigger_rule",
             )
 
-    def pre_execute(self, context: "Context") -> None:
+    def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self._rank = render_order(self, self.order, context)
 
-    def execute(self, context: "Context") -> Any:
+    def execute(self, context: Context) -> Any:
         if not self._is_guarded and self._find_own_lock(context) is not None:
             raise AirflowFailException(
                 f"the tasks after {self.task_id} would not check their lock, because Airflow has not called its listeners:"
@@ -176,11 +174,11 @@ class HoldingSensor(HoldLimit, Interruptible):
         with _unwrapping_exceptions():
             return super().execute(context)
 
-    def resume_execution(self, next_method: str, next_kwargs: dict[str, Any] | None, context: "Context") -> Any:
+    def resume_execution(self, next_method: str, next_kwargs: dict[str, Any] | None, context: Context) -> Any:
         with _unwrapping_exceptions():
             return super().resume_execution(next_method, next_kwargs, context)
 
-    def poke(self, context: "Context") -> PokeReturnValue:
+    def poke(self, context: Context) -> PokeReturnValue:
         with _wrapping_exceptions():
             if self.reschedule and not self.deferrable:
                 held = self._acquire_for_this_task(context, None)
@@ -194,7 +192,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                     raise timed_out(self)
         return PokeReturnValue(held is not None, held)
 
-    def execute_complete(self, context: "Context", event: dict[str, Any]) -> Any:
+    def execute_complete(self, context: Context, event: dict[str, Any]) -> Any:
         """Continue after the trigger's event."""
         with _wrapping_exceptions():
             held = self._acquire_for_this_task(context, event["deadline"], had_turn=not event.get("lost"))
@@ -244,7 +242,7 @@ class HoldingSensor(HoldLimit, Interruptible):
         )
         defer_until(self, deadline, trigger)
 
-    def _take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
+    def _take(self, client: Client, session: TaskSession, timeout: float) -> dict[str, Any] | None:
         """Return the task's output and hand the session off, or return None if the lock is not free within `timeout` seconds."""
         wait, turn = self._wait, client.lock(turn_path(session), takeover="fence")  # A retry has the turn of a killed try at once.
         if wait.lock is not None:
@@ -274,7 +272,7 @@ class HoldingSensor(HoldLimit, Interruptible):
             client.hand_off(self.handoff_ttl)  # The trigger needs the turn.
         return held
 
-    def _is_in_queue(self, client: "Client", session: TaskSession) -> bool:
+    def _is_in_queue(self, client: Client, session: TaskSession) -> bool:
         """Return whether the client's session waits already, as after the event of a trigger that was replaced."""
         waiters = self._handle(client).waiters(_WAITERS_MAX)
         own_sessions = {waiter.session for waiter in waiters if waiter.owner.label == session.label}
@@ -331,7 +329,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                 end_leases(observer, held, 0)
         return None
 
-    def _acquire_in_session(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
+    def _acquire_in_session(self, client: Client, session: TaskSession, timeout: float) -> dict[str, Any] | None:
         handle = self._handle(client)
         if timeout and self.on_busy == "wait":
             grant = self._wait_in_queue(client, handle, session, timeout)
@@ -344,7 +342,7 @@ class HoldingSensor(HoldLimit, Interruptible):
         self._outlast_cleared_tasks()
         return {**self._wanted(), "token": grant.token, "session": session.plain(), "coord_conn_id": self.coord_conn_id}
 
-    def _wait_in_queue(self, client: "Client", handle: Any, session: TaskSession, timeout: float) -> "Grant | None":
+    def _wait_in_queue(self, client: Client, handle: Any, session: TaskSession, timeout: float) -> Grant | None:
         """Wait while the task may stay in its slot.  Then hand the session off with its place in the queue, and leave."""
         slot, checked_s = self._wait.slot, -_DEADLOCK_CHECK_INTERVAL_S
         acquiring: futures.Future[Grant | None] = _run_in_thread(lambda: handle.acquire(timeout))
@@ -372,7 +370,7 @@ class HoldingSensor(HoldLimit, Interruptible):
         """Record the session in an XCom, so that the end of the run closes it: it may get the lock while the task has no worker."""
         self._wait.context["ti"].xcom_push(WAITS, {"session": session.plain(), "coord_conn_id": self.coord_conn_id})
 
-    def _close_outdated_session(self, client: "Client", session: TaskSession) -> None:
+    def _close_outdated_session(self, client: Client, session: TaskSession) -> None:
         """Give back what the trigger got in another session than this one: a deploy has moved the section in the meantime."""
         ti = self._wait.context["ti"]
         hint = ti.xcom_pull(ti.task_id, key=WAITS, map_indexes=ti.map_index)
@@ -410,7 +408,7 @@ class HoldingSensor(HoldLimit, Interruptible):
             logger.info("%s; waiting" if self.timeout else "%s", busy)
 
 
-def _run_in_thread(call: Callable[[], Any]) -> "futures.Future[Any]":
+def _run_in_thread(call: Callable[[], Any]) -> futures.Future[Any]:
     result: futures.Future[Any] = futures.Future()
 
     def run() -> None:

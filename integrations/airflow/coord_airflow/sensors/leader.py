@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from airflow.sdk import PokeReturnValue
+from airflow.sdk import Context, PokeReturnValue
 
 from coord_airflow.compat import (
     AirflowFailException,
@@ -47,7 +47,6 @@ from coord_core.errors import CoordError, InvalidRequest, LeadershipLost, LostEr
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
     from airflow.triggers.base import BaseTrigger
 
     from coord_core import AsyncClient
@@ -162,12 +161,12 @@ class LeaderSensor(HoldLimit, Interruptible):
         if self.claim is True:
             warn_of_many_claims(self.dag, self.claim_ttl)
 
-    def pre_execute(self, context: "Context") -> None:
+    def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self.do_xcom_push = True  # Always push the output to XCom, because downstream tasks read it.
         self._inspect_dag_run(context)
 
-    def _inspect_dag_run(self, context: "Context") -> None:
+    def _inspect_dag_run(self, context: Context) -> None:
         """Check the rendered arguments, and find out what kind of run this is."""
         self.election = text("election", self.election)
         self.member = optional_text("member", self.member or None)
@@ -191,7 +190,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         else:
             self._literal_claim = CLAIMS + str(claim).strip("/")
 
-    def _classify_run(self, context: "Context", *, claims_interval: bool) -> None:
+    def _classify_run(self, context: Context, *, claims_interval: bool) -> None:
         """Record whether the run is scheduled, and whether other deployments have it.  `claims_interval`: `claim` was True."""
         run: Any = context["dag_run"]
         if self.claim is not None and run.run_type == "scheduled" and not run.clear_number:
@@ -207,7 +206,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         earlier = [task for task in self.get_flat_relatives(upstream=True) if isinstance(task, LeaderSensor)]
         self._is_only_run |= any(sensor.claim for sensor in earlier)
 
-    def execute(self, context: "Context") -> Any:
+    def execute(self, context: Context) -> Any:
         first = context["ti"].get_first_reschedule_date(context) if self.reschedule else None
         self._started = time.time() if first is None else first.timestamp()
         context["ti"].xcom_push(STARTED, self._started)
@@ -219,7 +218,7 @@ class LeaderSensor(HoldLimit, Interruptible):
                 return super().execute(context)
             return self._check_leadership_or_defer(context, self._started + self.timeout)
 
-    def execute_complete(self, context: "Context", event: dict[str, Any]) -> Any:
+    def execute_complete(self, context: Context, event: dict[str, Any]) -> Any:
         """Check again after the trigger's event, which may be late."""
         ti: Any = context["ti"]
         # The trigger's deadline can be earlier than the sensor's.  Earlier releases of coord did not store the start time.
@@ -227,17 +226,17 @@ class LeaderSensor(HoldLimit, Interruptible):
         with self._interruptible(), self._skipping_next_tasks(context), self._withdrawing_on_error():
             return self._check_leadership_or_defer(context, self._started + self.timeout)
 
-    def poke(self, context: "Context") -> PokeReturnValue:
+    def poke(self, context: Context) -> PokeReturnValue:
         passed = self._check_leadership(context, self.ttl + self.poke_interval)
         return PokeReturnValue(passed is not None, passed)
 
     @contextlib.contextmanager
-    def _skipping_next_tasks(self, context: "Context") -> Iterator[None]:
+    def _skipping_next_tasks(self, context: Context) -> Iterator[None]:
         """Let Airflow skip the next tasks if the sensor ends without passing, and has no retry."""
         ti: Any = context["ti"]
         try:
             yield
-        except (TaskDeferred, AirflowRescheduleException):
+        except TaskDeferred, AirflowRescheduleException:
             raise
         except (Exception, AirflowSensorTimeout) as error:
             is_skipped = isinstance(error, AirflowSkipException)
@@ -253,7 +252,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Withdraw the candidacy if the task times out or is killed; otherwise it could be elected with no task running."""
         try:
             yield
-        except (TaskDeferred, AirflowRescheduleException):
+        except TaskDeferred, AirflowRescheduleException:
             raise
         except BaseException:
             if self._candidate is not None:
@@ -261,14 +260,14 @@ class LeaderSensor(HoldLimit, Interruptible):
                     asyncio.run(self._resign_leadership(*self._candidate))
             raise
 
-    def _check_leadership_or_defer(self, context: "Context", deadline: float) -> dict[str, Any]:
+    def _check_leadership_or_defer(self, context: Context, deadline: float) -> dict[str, Any]:
         passed = self._check_leadership(context, self.handoff_ttl)
         if passed is None:
             check, session = self._create_leader_check(context), None if self._awaits_outcome else self._candidate_session(context)
             defer_until(self, deadline, self._create_trigger(check, session, deadline))
         return passed
 
-    def _create_trigger(self, check: LeaderCheck, session: TaskSession | None, deadline: float) -> "BaseTrigger":
+    def _create_trigger(self, check: LeaderCheck, session: TaskSession | None, deadline: float) -> BaseTrigger:
         from coord_airflow.triggers.leader import CandidateTrigger, LeaderTrigger
 
         if session is None:
@@ -287,7 +286,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             handoff_ttl=self.handoff_ttl,
         )
 
-    def _create_leader_check(self, context: "Context") -> LeaderCheck:
+    def _create_leader_check(self, context: Context) -> LeaderCheck:
         run = context["ti"]
         member = self.member or deployment_name()
         return LeaderCheck(
@@ -313,7 +312,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         waits = self.on_not_leader == "wait" or (self.on_not_leader == "skip" and self.claim is not None)
         return self._started + (self.unscheduled_timeout or 0.0) if waits else 0.0
 
-    def _candidate_session(self, context: "Context") -> TaskSession | None:
+    def _candidate_session(self, context: Context) -> TaskSession | None:
         """Return the session that is the candidate, or None if the agent is."""
         match self.scope:
             case "task":
@@ -322,7 +321,7 @@ class LeaderSensor(HoldLimit, Interruptible):
                 return TaskSession.of_run(context, self.election)
         return None
 
-    def _check_leadership(self, context: "Context", keep_s: float) -> dict[str, Any] | None:
+    def _check_leadership(self, context: Context, keep_s: float) -> dict[str, Any] | None:
         """Return the task's result, or None to wait.  Raises if the run must not continue, or if the cluster does not answer.
 
         `keep_s`: seconds for which a waiting candidate keeps its place until the next check.
@@ -370,7 +369,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             raise AirflowSkipException(str(error))
         raise error
 
-    def _leave_claim_hint(self, context: "Context", check: LeaderCheck) -> None:
+    def _leave_claim_hint(self, context: Context, check: LeaderCheck) -> None:
         """Let the end of the run record its outcome in the claim."""
         if check.claim is not None:
             hint = {"claim": check.claim, "claimant": check.claimant, "ttl": self.claim_ttl, "label": label_of(context["ti"])}
@@ -395,7 +394,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             )
         return (LeadershipLost if self.on_not_leader == "fail" else AirflowSkipException)(escaped(answer.why))
 
-    def _check_leadership_for_later_task(self, context: "Context", state: str) -> None:
+    def _check_leadership_for_later_task(self, context: Context, state: str) -> None:
         """Raise unless a later task may work, although this sensor has not passed here.  `context`: of that task."""
         self._inspect_dag_run(context)
         hook = CoordHook(self.coord_conn_id)
@@ -419,21 +418,21 @@ class LeaderSensor(HoldLimit, Interruptible):
             raise LeadershipLost(escaped(answer.why)) if fails else self._must_not_run_error(answer)
         self._leave_claim_hint(context, check)
 
-    async def _with_legacy_claim_path(self, client: "AsyncClient", check: LeaderCheck) -> LeaderCheck:
+    async def _with_legacy_claim_path(self, client: AsyncClient, check: LeaderCheck) -> LeaderCheck:
         literal = self._literal_claim
         is_backfill = self._is_unscheduled and self._dag_run.run_type == "backfill"
         if literal in (None, check.claim) or is_backfill or await client.value(str(literal)).get() is None:
             return check
         return replace(check, claim=literal)
 
-    async def _decide(self, client: "AsyncClient", check: LeaderCheck, *, claims: bool = True) -> int | MustNotRun | None:
+    async def _decide(self, client: AsyncClient, check: LeaderCheck, *, claims: bool = True) -> int | MustNotRun | None:
         """Return the epoch in which the run continues, `MustNotRun`, or None if no candidate is known to lead."""
         answer = await self._resolve_epoch(client, check, claims=claims)
         if isinstance(answer, MustNotRun) and answer.is_left_to_other_deployment:
             return replace(answer, has_local_events=await self._has_local_events(client, check))
         return answer
 
-    async def _has_local_events(self, client: "AsyncClient", check: LeaderCheck) -> bool:
+    async def _has_local_events(self, client: AsyncClient, check: LeaderCheck) -> bool:
         if has_event_of_elected_watcher(self._context_dag, self._dag_run):
             return True
         for path in event_marker_paths(check.election, check.member, self._dag_run):
@@ -441,7 +440,7 @@ class LeaderSensor(HoldLimit, Interruptible):
                 return True
         return False
 
-    async def _resolve_epoch(self, client: "AsyncClient", check: LeaderCheck, *, claims: bool) -> int | MustNotRun | None:
+    async def _resolve_epoch(self, client: AsyncClient, check: LeaderCheck, *, claims: bool) -> int | MustNotRun | None:
         answer = await check.evaluate(client, lambda why: self.log.info(escaped(why)))
         if answer is not None and not isinstance(answer, MustNotRun):
             is_claiming = claims and check.claim and not check.stands
@@ -460,7 +459,7 @@ class LeaderSensor(HoldLimit, Interruptible):
                 return answer
         return (await check.claim_interval(client, self.claim_ttl) if claims else None) or epoch
 
-    async def _epoch_of_triggering_task(self, client: "AsyncClient", check: LeaderCheck) -> int | None:
+    async def _epoch_of_triggering_task(self, client: AsyncClient, check: LeaderCheck) -> int | None:
         """Return the epoch of the task that has started this run, if that task had passed a sensor."""
         if self._is_unscheduled and self.on_not_leader != "fail":
             for path in marker_paths(check.election, check.member, self._dag_run):
@@ -500,7 +499,7 @@ class LeaderSensor(HoldLimit, Interruptible):
                 await asyncio.sleep(_QUARANTINE_POLL_S)
 
     async def _finish_session(
-        self, client: "AsyncClient", session: TaskSession, answer: int | MustNotRun | None, keep_s: float
+        self, client: AsyncClient, session: TaskSession, answer: int | MustNotRun | None, keep_s: float
     ) -> None:
         """Keep the session for the next check or for the next tasks, or end it, depending on the check's result."""
         if answer is None:
@@ -513,7 +512,7 @@ class LeaderSensor(HoldLimit, Interruptible):
                 await client.lock(session.name).acquire(0)
             await client.hand_off(self._hold_s())
 
-    async def _withdraw_candidacy(self, client: "AsyncClient", session: TaskSession) -> None:
+    async def _withdraw_candidacy(self, client: AsyncClient, session: TaskSession) -> None:
         """End the candidacy when the client is closed, unless another sensor of the DAG run has already passed."""
         from coord_core.client.for_plugins import core_of  # it loads the client, which a DAG file must not
 
@@ -526,7 +525,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         async with await self._resume_session(hook, session) as client:
             await self._withdraw_candidacy(client, session)
 
-    async def _resume_session(self, hook: CoordHook, session: TaskSession) -> "AsyncClient":
+    async def _resume_session(self, hook: CoordHook, session: TaskSession) -> AsyncClient:
         return await hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
 
 

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from airflow.sdk import Context
+
 from coord_airflow.holding import held_by_another
 from coord_airflow.links import StatusLink
 from coord_airflow.mapping import partial_with_path
@@ -10,8 +12,6 @@ from coord_airflow.sensors.holding import HoldingSensor
 from coord_airflow.templates import path_template, text
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_airflow.triggers.lock import LockTrigger
     from coord_core import Client, DistributedLock
 
@@ -49,20 +49,20 @@ class LockSensor(HoldingSensor):
         super().__init__(**kwargs)
         self.lock = path_template("lock", lock, self)
 
-    def pre_execute(self, context: "Context") -> None:
+    def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self.lock = text("lock", self.lock)
 
     def _wanted(self) -> dict[str, Any]:
         return {"lock": self.lock}
 
-    def _handle(self, client: "Client") -> "DistributedLock":
+    def _handle(self, client: Client) -> DistributedLock:
         return client.lock(self.lock, order=self._rank)
 
-    def _busy(self, handle: "DistributedLock", label: str) -> str | None:
+    def _busy(self, handle: DistributedLock, label: str) -> str | None:
         return held_by_another(handle, label)
 
-    def _trigger(self, **common: Any) -> "LockTrigger":
+    def _trigger(self, **common: Any) -> LockTrigger:
         from coord_airflow.triggers.lock import LockTrigger
 
         return LockTrigger(lock=self.lock, order=self._rank, **common)

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from airflow.sdk import Context
+
 from coord_airflow.links import StatusLink
 from coord_airflow.mapping import partial_with_path
 from coord_airflow.sensors.holding import HoldingSensor
@@ -10,8 +12,6 @@ from coord_airflow.templates import path_template, text
 from coord_core.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_airflow.triggers.semaphore import SemaphoreTrigger
     from coord_core import Client, DistributedSemaphore
 
@@ -49,18 +49,18 @@ class SemaphoreSensor(HoldingSensor):
                 f"permits must be at most limit, {limit}, not {permits}: the task would wait forever", field="permits"
             )
 
-    def pre_execute(self, context: "Context") -> None:
+    def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self.semaphore = text("semaphore", self.semaphore)
 
     def _wanted(self) -> dict[str, Any]:
         return {"semaphore": self.semaphore, "limit": self.limit, "permits": self.permits}
 
-    def _handle(self, client: "Client") -> "DistributedSemaphore":
+    def _handle(self, client: Client) -> DistributedSemaphore:
         # Without `adjust`, a changed limit in the DAG would have no effect while any task holds a permit.
         return client.semaphore(self.semaphore, self.limit, permits=self.permits, adjust=True, order=self._rank)
 
-    def _busy(self, handle: "DistributedSemaphore", label: str) -> str | None:
+    def _busy(self, handle: DistributedSemaphore, label: str) -> str | None:
         state = handle.state()
         limit = state.limit if state.set and state.limit is not None else self.limit
         if state.taken + self.permits <= limit and not state.waiters_total:
@@ -71,7 +71,7 @@ class SemaphoreSensor(HoldingSensor):
         taken = f"{state.taken} of {limit} permits of {self.semaphore} are taken, and {state.waiters_total} tasks are waiting"
         return f"{taken}; first holder: {who[0].host}:{who[0].pid} {who[0].label}".rstrip() if who else taken
 
-    def _trigger(self, **common: Any) -> "SemaphoreTrigger":
+    def _trigger(self, **common: Any) -> SemaphoreTrigger:
         from coord_airflow.triggers.semaphore import SemaphoreTrigger
 
         return SemaphoreTrigger(**self._wanted(), order=self._rank, **common)

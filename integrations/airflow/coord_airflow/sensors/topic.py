@@ -4,7 +4,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from airflow.sdk import BaseSensorOperator, PokeReturnValue
+from airflow.sdk import BaseSensorOperator, Context, PokeReturnValue
 
 from coord_airflow.compat import conf
 from coord_airflow.hooks.coord import CoordHook
@@ -15,8 +15,6 @@ from coord_core.errors import InvalidRequest, LostError, NotFound, NotHolder, Ou
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
-    from airflow.sdk import Context
-
     from coord_airflow.triggers.topic import TopicTrigger
     from coord_core import Client, DistributedTopic
 
@@ -68,24 +66,24 @@ class TopicSensor(BaseSensorOperator):
         # Offset of the first unchecked message, and the topic's unique number, which changes if the topic is created again.
         self._next = self._number = 0
 
-    def pre_execute(self, context: "Context") -> None:
+    def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self.topic = text("topic", self.topic)
         self.group = optional_text("group", self.group)
         self.key = optional_text("key", self.key)
         self.contains = optional_text("contains", self.contains)
 
-    def execute(self, context: "Context") -> Any:
+    def execute(self, context: Context) -> Any:
         if not self.deferrable:
             return super().execute(context)
         return self._find_or_defer(time.time() + self.timeout)
 
-    def execute_complete(self, context: "Context", event: dict[str, Any]) -> int:
+    def execute_complete(self, context: Context, event: dict[str, Any]) -> int:
         """Search again: another sensor of the group may have taken the message."""
         self._next = event["offset"]
         return self._find_or_defer(event["deadline"])
 
-    def poke(self, context: "Context") -> PokeReturnValue:
+    def poke(self, context: Context) -> PokeReturnValue:
         found = self._find_message()
         return PokeReturnValue(found is not None, found)
 
@@ -95,7 +93,7 @@ class TopicSensor(BaseSensorOperator):
             defer_until(self, deadline, self._create_trigger(deadline))
         return found
 
-    def _create_trigger(self, deadline: float) -> "TopicTrigger":
+    def _create_trigger(self, deadline: float) -> TopicTrigger:
         from coord_airflow.triggers.topic import TopicTrigger
 
         return TopicTrigger(
@@ -119,7 +117,7 @@ class TopicSensor(BaseSensorOperator):
             self.log.warning("%s; trying again", error)
             return None
 
-    def _find_message_with(self, client: "Client") -> int | None:
+    def _find_message_with(self, client: Client) -> int | None:
         topic = client.topic(self.topic)
         if self.group is None:
             return self._search_topic(topic, _parse_offset(self.start))
@@ -136,7 +134,7 @@ class TopicSensor(BaseSensorOperator):
             topic.commit(self.group, found + 1)
         return found
 
-    def _search_topic(self, topic: "DistributedTopic", start: int) -> int | None:
+    def _search_topic(self, topic: DistributedTopic, start: int) -> int | None:
         from coord_airflow.triggers.topic import matches
 
         status = topic.info()
@@ -155,5 +153,5 @@ class TopicSensor(BaseSensorOperator):
 def _parse_offset(start: Any) -> int:
     try:
         return 0 if start == "earliest" else int(start)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidRequest(f"start must be an offset or 'earliest', not {start!r:.80}", field="start") from None

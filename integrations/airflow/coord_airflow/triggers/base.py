@@ -20,7 +20,7 @@ import logging
 import time
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 from asgiref.sync import sync_to_async
@@ -33,7 +33,6 @@ from coord_core import AsyncClient, CoordError, LostError, OutcomeUnknown, Retry
 from coord_core.client.for_plugins import core_of, keep_places_for_hand_off
 from coord_core.text import escape_log, escaped
 
-_T = TypeVar("_T")
 logger = logging.getLogger(__name__)
 escape_log(__name__)
 
@@ -183,7 +182,7 @@ class SessionTrigger(BaseTrigger):
     def _remaining_s(self) -> float | None:
         return None if self.deadline is None else max(0.0, self.deadline - time.time())
 
-    async def _retry_until_answered(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    async def _retry_until_answered[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         change_logger = ChangeLogger()
         while True:
             try:

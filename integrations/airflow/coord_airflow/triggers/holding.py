@@ -1,5 +1,7 @@
 """`HoldingTrigger`: base class of the triggers that wait for a lock or for permits."""
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import asyncio
 import logging
 from abc import abstractmethod
@@ -48,7 +50,7 @@ class HoldingTrigger(SessionTrigger):
         self.agreement_lock = agreement_lock
 
     @abstractmethod
-    def handle(self, client: AsyncClient) -> "AsyncDistributedLock | AsyncDistributedSemaphore":
+    def handle(self, client: AsyncClient) -> AsyncDistributedLock | AsyncDistributedSemaphore:
         """Return the client's handle of the lock or semaphore."""
 
     def arguments(self) -> dict[str, Any]:

@@ -110,12 +110,12 @@ class WatcherLeadership:
         return left_s < self._agent_ttl_s / 2
 
 
-async def _wait_for_leader_change(leaders: "AsyncWatch[Any]", timeout_s: float) -> None:
+async def _wait_for_leader_change(leaders: AsyncWatch[Any], timeout_s: float) -> None:
     """Return when the leader changes, or after `timeout_s`."""
     try:
         async with asyncio.timeout(timeout_s):
             await anext(leaders)
-    except (TimeoutError, RetryableError, OutcomeUnknown, LostError):
+    except TimeoutError, RetryableError, OutcomeUnknown, LostError:
         pass
 
 

@@ -28,7 +28,7 @@ class RenewingTrigger(BaseTrigger):
         self._stopped: list[Lease] = []
 
     @classmethod
-    def around(cls, trigger: BaseTrigger, leases: list[Lease]) -> "RenewingTrigger":
+    def around(cls, trigger: BaseTrigger, leases: list[Lease]) -> RenewingTrigger:
         classpath, arguments = trigger.serialize()
         renewing = cls(classpath=classpath, arguments=arguments, leases=[lease.plain() for lease in leases])
         setattr(renewing, INHERITS_QUEUE, getattr(trigger, INHERITS_QUEUE, True))

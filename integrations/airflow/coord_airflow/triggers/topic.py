@@ -82,7 +82,7 @@ class TopicTrigger(BaseTrigger):
                 start = committed
             return offset
 
-    async def _search_topic(self, topic: "AsyncDistributedTopic", start: int) -> int:
+    async def _search_topic(self, topic: AsyncDistributedTopic, start: int) -> int:
         # Close the subscription before waiting for anything else: publishers may wait for their subscribers.
         async with topic.subscribe(start) as messages:
             async for message in messages:
@@ -90,7 +90,7 @@ class TopicTrigger(BaseTrigger):
                     return message.offset
         raise RuntimeError("the subscription ended although it was not closed")
 
-    async def _committed_offset(self, topic: "AsyncDistributedTopic") -> int:
+    async def _committed_offset(self, topic: AsyncDistributedTopic) -> int:
         """Wait until the group has no consumer; return the offset of its first unprocessed message."""
         while True:
             status = await self._read_status(topic)
@@ -99,7 +99,7 @@ class TopicTrigger(BaseTrigger):
                 return (group and group.committed) or 0
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _read_status(self, topic: "AsyncDistributedTopic") -> "TopicStatus | None":
+    async def _read_status(self, topic: AsyncDistributedTopic) -> TopicStatus | None:
         while True:
             try:
                 return await topic.info()

@@ -88,7 +88,7 @@ class TopicEventTrigger(BaseEventTrigger):
         return *key, self.election
 
     @classmethod
-    def create_shared_stream_producer(cls, kwargs: dict[str, Any]) -> "Ranges":
+    def create_shared_stream_producer(cls, kwargs: dict[str, Any]) -> Ranges:
         return Ranges(**kwargs)
 
     async def filter_shared_stream(self, shared_stream: AsyncIterator[dict[str, Any]]) -> AsyncIterator[TriggerEvent]:
@@ -140,7 +140,7 @@ class Ranges(SharedStreamProducer):
                 logger.error("the asset watcher of topic %s cannot start: %s; trying again every minute", self.topic, error)
                 await asyncio.sleep(_PERMANENT_ERROR_DELAY_S)
 
-    async def _get_client(self) -> "AsyncClient":
+    async def _get_client(self) -> AsyncClient:
         if self._client is None:
             self._client = await self._hook.aopen(label=f"asset watcher of {self.group}")
         return self._client
@@ -172,7 +172,7 @@ class Ranges(SharedStreamProducer):
             await self._client.close()
 
 
-async def _read_end_offset(topic: "AsyncDistributedTopic") -> int:
+async def _read_end_offset(topic: AsyncDistributedTopic) -> int:
     status = await topic.info()
     if status is None:
         raise NotFound(f"the topic {topic.path} was deleted", path=topic.path)

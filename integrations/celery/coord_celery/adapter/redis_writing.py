@@ -68,7 +68,7 @@ class _Channel:
     """
 
     writer: Writer
-    _commands: "_CommandCollector | None" = None
+    _commands: _CommandCollector | None = None
 
     @contextmanager
     def conn_or_acquire(self, client: Any = None) -> Iterator[Any]:
@@ -96,7 +96,7 @@ class _Channel:
             else:
                 self.writer.send(self, name, key, value, message)
 
-    def _collect_commands(self, put: Callable[[], None]) -> "_CommandCollector | None":
+    def _collect_commands(self, put: Callable[[], None]) -> _CommandCollector | None:
         """Return the commands that write the message; None if this release of kombu has others than we know."""
         self._commands = _CommandCollector()
         try:
@@ -126,7 +126,7 @@ class _CommandCollector(list[tuple[str, str, Any]]):
         self.append(("pexpire", key, value))
 
     @contextmanager
-    def pipeline(self) -> Iterator["_CommandCollector"]:
+    def pipeline(self) -> Iterator[_CommandCollector]:
         yield self
 
     def execute(self) -> None:

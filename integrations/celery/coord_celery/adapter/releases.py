@@ -133,7 +133,7 @@ def _exists(app: Celery, name: str) -> bool:
     owner, _, path = name.partition(":")
     try:
         attrgetter(path)(app if owner == "app" else import_module(owner))
-    except (AttributeError, ImportError):
+    except AttributeError, ImportError:
         return False
     return True
 

@@ -50,12 +50,12 @@ _NEXT_ROUND_S = 0.002
 _ENDS_OF_THE_BODY = (Reject, Terminated, TimeLimitExceeded, WorkerLostError, SystemExit, KeyboardInterrupt)
 
 #: The requests whose task has yet to start, by the name of their delivery.  An entry disappears with its request.
-_unstarted: "WeakValueDictionary[str, CoordRequest]" = WeakValueDictionary()
+_unstarted: WeakValueDictionary[str, CoordRequest] = WeakValueDictionary()
 
 #: Strong references to those of them that a pool process has accepted.  A busy main process may read the task's result before it
 #: learns of the start, and then Celery forgets the request.  Its message would never be acknowledged, and be redelivered when the
 #: worker exits.
-_accepted: "dict[str, CoordRequest]" = {}
+_accepted: dict[str, CoordRequest] = {}
 
 
 class Revoked(Ignore):  # type: ignore[misc]

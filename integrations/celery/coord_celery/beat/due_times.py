@@ -105,7 +105,7 @@ class EntryProgress:
     former: tuple[str, ...] = ()
 
     @classmethod
-    def from_row(cls, row: Mapping[str, Any]) -> "EntryProgress":
+    def from_row(cls, row: Mapping[str, Any]) -> EntryProgress:
         """Raises `msgspec.ValidationError`."""
         return msgspec.convert(row, cls)
 
@@ -114,11 +114,11 @@ class EntryProgress:
         rare = {name: getattr(self, name) for name in ("detail", "removed", "unsent", "skipped_ms", "request", "former")}
         return row | {"open_ms": [*self.open_ms]} | {name: value for name, value in rare.items() if value}
 
-    def published(self, due_ms: int, unsent: str = "") -> "EntryProgress":
+    def published(self, due_ms: int, unsent: str = "") -> EntryProgress:
         still_open = tuple(other for other in self.open_ms if other != due_ms)
         return replace(self, open_ms=still_open, runs=self.runs + 1, last_ms=due_ms, unsent=unsent, skipped_ms=0, former=())
 
-    def requested(self, request: int, now_ms: int) -> "EntryProgress":
+    def requested(self, request: int, now_ms: int) -> EntryProgress:
         """Return the progress with an additional due time for a request to run now, unless it was taken already."""
         if request == self.request:
             return self

@@ -52,7 +52,7 @@ class Plan:
         *,
         was_set_back: bool = False,
         requests: Mapping[str, int] | None = None,
-        former: "Plan | None" = None,
+        former: Plan | None = None,
     ) -> None:
         enabled = {name: entry for name, entry in entries.items() if entry.enabled}
         known = {name: replace(progress, removed=name not in entries) for name, progress in stored.entries.items()}
@@ -65,11 +65,11 @@ class Plan:
             for place in stored.places(progress)
         ]
 
-    def next(self) -> "ShardPlan":
+    def next(self) -> ShardPlan:
         """Return the shard with the earliest due time."""
         return min(self._shard_plans, key=lambda shard_plan: shard_plan.next_ms)
 
-    def continues_with(self, shard_plan: "ShardPlan", now_ms: int) -> bool:
+    def continues_with(self, shard_plan: ShardPlan, now_ms: int) -> bool:
         """Whether the next due tasks are in the same shard: then `open` also stores which tasks were published."""
         shard_plan.put_back(now_ms)
         return shard_plan.next_ms <= now_ms and self.next() is shard_plan

@@ -54,7 +54,7 @@ class Definition(msgspec.Struct, frozen=True):
     one_off: bool = False
 
     @classmethod
-    def from_row(cls, row: Row) -> "Definition":
+    def from_row(cls, row: Row) -> Definition:
         """Raises `ValueError`."""
         found: Definition = _convert(definition_in(row), cls)
         _convert(found.options, _Options)
@@ -92,7 +92,7 @@ class Switch(msgspec.Struct, frozen=True):
     since_ms: int = 0
 
     @classmethod
-    def from_row(cls, row: Row) -> "Switch":
+    def from_row(cls, row: Row) -> Switch:
         """Raises `ValueError`."""
         found: Switch = _convert(row, cls)
         return found
@@ -108,7 +108,7 @@ def refusal_reason(keyring: Keyring, settings: BeatSettings, name: str, row: Row
     """Return why an entry must not run; "" if it may."""
     try:
         signature = bytes.fromhex(row.get("signature", ""))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         signature = b"?"
     return keyring.fault(signature, *definition.facts(settings, name))
 

@@ -84,7 +84,7 @@ def next_due_ms(text: str, zone: str, after_ms: int) -> int | None:
             schedule.tz = zone_of(zone)
         found = due_after(schedule, after_ms)
     # The schedule cannot be rebuilt here, for example because it has bounds or a custom class.
-    except (errors.InvalidRequest, ValueError, AttributeError):
+    except errors.InvalidRequest, ValueError, AttributeError:
         return None
     return None if found == NEVER_MS else found
 

@@ -24,7 +24,7 @@ def requests_path(schedule: str) -> str:
 def requests_in(value: Versioned | None) -> dict[str, int]:
     try:
         return {} if value is None else msgspec.json.decode(value.value, type=dict[str, int])
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return {}
 
 

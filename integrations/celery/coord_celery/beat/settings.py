@@ -28,7 +28,7 @@ class BeatSettings:
     catch_up: str
 
     @classmethod
-    def read(cls, app: Celery) -> "BeatSettings":
+    def read(cls, app: Celery) -> BeatSettings:
         """Return the app's settings.  Raises `ImproperlyConfigured`, which names the invalid setting."""
         settings = Settings.read(app)
         path = app.conf.get("coord_beat_election") or f"/celery/beat/{app.main or 'celery'}"

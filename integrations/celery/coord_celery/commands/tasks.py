@@ -4,7 +4,6 @@ import json
 import shlex
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
 
 import click
 import msgspec
@@ -23,17 +22,15 @@ from coord_celery.reservations.read_first import without_errors
 from coord_core import AsyncClient
 from coord_core.text import escaped, show_duration
 
-_T = TypeVar("_T")
-
 #: Only a publish would show an alarm, and RabbitMQ would keep its connection.  So `why` does not check them.
 _ALARMS = "RabbitMQ's memory and disk alarms"
 
 _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 
 
-def ask(app: Celery, read: Callable[[AsyncClient], Awaitable[_T]]) -> _T:
+def ask[T](app: Celery, read: Callable[[AsyncClient], Awaitable[T]]) -> T:
     """Call an async function of `monitoring` with the app's client."""
-    found: _T = without_errors(app.coord_link.client().gather(lambda client: [read(client)]))[0]
+    found: T = without_errors(app.coord_link.client().gather(lambda client: [read(client)]))[0]
     return found
 
 

@@ -77,7 +77,7 @@ class KeyedByTenant(Keyed, Protocol):
     """The type of `SingletonTask` for this module."""
 
     @property
-    def _tenant_of(self) -> "TenantOf": ...
+    def _tenant_of(self) -> TenantOf: ...
 
 
 class _NotFoundError(Exception):
@@ -248,7 +248,7 @@ def _join_arguments(sources: Mapping[str, Source], args: Sequence[Any], kwargs: 
 def _is_same(value: Any, default: Any) -> bool:
     try:
         return type(value) is type(default) and bool(value == default)
-    except (TypeError, ValueError):  # the comparison of arrays has no truth value
+    except TypeError, ValueError:  # the comparison of arrays has no truth value
         return False
 
 
@@ -474,7 +474,7 @@ def arguments_for_key(task: Keyed, args: Any, kwargs: Any, request: Any) -> tupl
 def _are_same_objects(args: Any, kwargs: Any, sent_args: Any, sent_kwargs: Any) -> bool:
     if len(args) != len(sent_args) or kwargs.keys() != sent_kwargs.keys():
         return False
-    if not all(map(operator.is_, args, sent_args)):
+    if not all(map(operator.is_, args, sent_args, strict=False)):
         return False
     return all(value is sent_kwargs[name] for name, value in kwargs.items())
 
@@ -491,7 +491,7 @@ def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, *, removed: set[str]
         if key is None and unique_on is None:
             text_of((args, kwargs), objects=False)  # raises for an object such as a database session
             return True
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
     if key is None:

@@ -42,7 +42,7 @@ _PAUSE_S_MAX = 365 * 86400
 _PAUSE_FORMS = 'a duration such as 30 or "5m", an HTTP date, or a datetime with a time zone'
 
 #: The limits of each app's tasks, by the name of the task.
-_limits_by_app: "WeakKeyDictionary[Celery, dict[str, Sequence[Limit]]]" = WeakKeyDictionary()
+_limits_by_app: WeakKeyDictionary[Celery, dict[str, Sequence[Limit]]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -241,7 +241,7 @@ def _parse_pause(text: str) -> float:
 
     try:
         end = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return math.nan
     if end.tzinfo is None:  # HTTP's asctime format names no time zone, and is in UTC
         end = end.replace(tzinfo=UTC)
@@ -303,7 +303,7 @@ def rate_text(rate_limit: Any) -> str:
 def _is_rate(value: Any) -> bool:
     try:
         return starts_a_second(value) * RATE_PER_MS_MAX >= 1000
-    except (ValueError, KeyError, TypeError, OverflowError):
+    except ValueError, KeyError, TypeError, OverflowError:
         return False
 
 

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 
 from coord_celery.definition.call_key import KeyFunction, template_fields
 from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, returned_rate, starts_a_second
@@ -29,7 +29,7 @@ REPLACED_POLL_INTERVAL_S = 60.0
 LIMITS_MAX = 60
 
 #: The positional and keyword arguments of a call of a task.
-Call: TypeAlias = tuple[Sequence[Any], Mapping[str, Any]]
+type Call = tuple[Sequence[Any], Mapping[str, Any]]
 
 SCOPES = ("queued", "running", "both")
 ON_DUPLICATE = ("return", "raise", "ignore", "replace")
@@ -41,7 +41,7 @@ UNAVAILABLE_AT_PUBLISH = ("raise", "send")
 UNAVAILABLE_AT_RUN = ("retry", "fail")
 
 #: A duration, which may be given in any form, such as a `timedelta`, and is stored in seconds.
-_Duration: TypeAlias = float | Any
+_Duration = float | Any
 
 
 @dataclass(frozen=True, kw_only=True)

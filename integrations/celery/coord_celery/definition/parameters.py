@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from inspect import Parameter, Signature
 from types import FunctionType, MethodType
-from typing import Any, TypeAlias
+from typing import Any
 
 from coord_celery.definition.wrappers import (
     Forwarding,
@@ -67,7 +67,7 @@ class Default:
 
 #: The origin of a parameter's value: an argument, a default, a tuple or dict for `*args` or `**kwargs`, or None if a wrapper
 #: supplies it.
-Source: TypeAlias = "Given | Default | tuple[Source, ...] | dict[str, Source] | None"
+type Source = Given | Default | tuple[Source, ...] | dict[str, Source] | None
 
 
 def value_of(source: Source, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -163,7 +163,7 @@ class _Layer:
 def _signature_of(function: Any) -> Signature:
     try:
         return read_signature(function)
-    except (TypeError, ValueError):  # some C functions have no signature
+    except TypeError, ValueError:  # some C functions have no signature
         return _ANY_SIGNATURE
 
 
@@ -356,7 +356,7 @@ def _forwarded_arguments(forwarding: Forwarding, bound: _Binding) -> tuple[list[
 class Places:
     """Where the arguments are in calls of one shape."""
 
-    def __init__(self, parameters: "Parameters", count: int, keywords: tuple[str, ...]) -> None:
+    def __init__(self, parameters: Parameters, count: int, keywords: tuple[str, ...]) -> None:
         args: list[Source] = [Given(index) for index in range(count)]
         kwargs: dict[str, Source] = {name: Given(name) for name in keywords}
         self._declared = _Binding(parameters.declared, args, kwargs)
@@ -372,7 +372,7 @@ class Places:
         #: The guessed parameters, each with the arguments that it gets if the guess is wrong.
         self.guessed = self._guessed_parameters(parameters)
 
-    def _guessed_parameters(self, parameters: "Parameters") -> dict[str, list[Given]]:
+    def _guessed_parameters(self, parameters: Parameters) -> dict[str, list[Given]]:
         guessed: dict[str, list[Given]] = {}
         opaque = parameters.opaque_layers
         for start, end in itertools.combinations(range(len(opaque) + 1), 2):

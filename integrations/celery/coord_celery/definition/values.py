@@ -43,7 +43,7 @@ def without_process_details(key: str, values: Iterable[Any]) -> str:
     for value in values:
         try:
             converter.plain(value)
-        except (TypeError, RecursionError):
+        except TypeError, RecursionError:
             continue  # do not raise, because this value may not be part of the key
 
     for members in converter.sets:

@@ -16,12 +16,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from types import CodeType, FunctionType
-from typing import Any, TypeAlias
+from typing import Any
 
-_Definition: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+_Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 #: The target of a call, and its positional arguments.
-_Call: TypeAlias = tuple[Any, list[ast.expr]]
+type _Call = tuple[Any, list[ast.expr]]
 
 _PARSE_ATTEMPTS = 20
 
@@ -43,7 +43,7 @@ class Rest:
 
 
 #: An argument that the wrapper passes on.  None: the wrapper supplies the value itself.
-Passed: TypeAlias = Named | None
+type Passed = Named | None
 
 
 @dataclass(frozen=True)
@@ -239,7 +239,7 @@ def _definition_of_code(code: CodeType, file: str) -> _Definition | None:
     """Return the source of a function; None if there is none, or if it is ambiguous."""
     try:
         tree = _parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return None
 
     definitions = [node for node in ast.walk(tree) if isinstance(node, _Definition)]

@@ -10,7 +10,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from coord_celery.events.records import Event
 from coord_core.system.greenlets import RLock
@@ -24,7 +23,7 @@ class Gap:
 
 
 #: An item of the buffer.  A function is called when all events before it are published.
-Item: TypeAlias = Event | Gap | Callable[[], object]
+type Item = Event | Gap | Callable[[], object]
 
 
 class Buffer:

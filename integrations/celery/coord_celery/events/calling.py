@@ -84,7 +84,7 @@ class _HandlerLoop:
         while True:  # restart the loop if a handler stops it
             try:
                 self._loop.run_forever()
-            except (SystemExit, KeyboardInterrupt):  # asyncio propagates these exceptions from any task
+            except SystemExit, KeyboardInterrupt:  # asyncio propagates these exceptions from any task
                 logger.exception("event handlers: a background task of an async handler has failed")
 
 
@@ -104,7 +104,7 @@ class _AsyncioState(NamedTuple):
     hooks: tuple[Any, ...]
 
     @classmethod
-    def take(cls) -> "_AsyncioState":
+    def take(cls) -> _AsyncioState:
         """Return the state of this thread, which then has no running loop and no running task."""
         loop: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
         task = None if loop is None else asyncio.current_task(loop)

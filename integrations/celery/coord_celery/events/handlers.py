@@ -10,13 +10,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from types import BuiltinMethodType, FrameType, MethodType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coord_celery.events.event_types import ANY, warn_of_mistaken_types
 from coord_celery.events.records import Event
 from coord_core.client.for_plugins import From
-
-F = TypeVar("F", bound=Callable[[Event], Any])
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +51,7 @@ class _Origin(NamedTuple):
     line: int
 
     @classmethod
-    def of_caller(cls) -> "_Origin | None":
+    def of_caller(cls) -> _Origin | None:
         """Return None outside of a module's file, such as in a thread or at a prompt."""
         frame = inspect.currentframe()
         while frame is not None and (frame.f_code.co_name != "<module>" or frame.f_code.co_filename.startswith("<")):
@@ -76,12 +74,12 @@ class _Registration:
     attempts: int
     origin: _Origin | None
 
-    def is_of_another_run(self, other: "_Registration") -> bool:
+    def is_of_another_run(self, other: _Registration) -> bool:
         """Whether the two come from different runs of the same file."""
         mine, theirs = self.origin, other.origin
         return mine is not None and theirs is not None and mine.path == theirs.path and mine.frame is not theirs.frame
 
-    def replaces(self, other: "_Registration") -> bool:
+    def replaces(self, other: _Registration) -> bool:
         if self.origin is None or other.origin is None or self.name != other.name or not self.is_of_another_run(other):
             return False
         # If both registrations come from the same module, ignore line numbers: a reloaded file may have been edited.  If one file
@@ -94,7 +92,7 @@ class _Registration:
 _registrations: dict[str, list[_Registration]] = {}
 
 
-def on_event(*types: str, group: str, start: From = "earliest", attempts: int = 5) -> Callable[[F], F]:
+def on_event[F: Callable[[Event], Any]](*types: str, group: str, start: From = "earliest", attempts: int = 5) -> Callable[[F], F]:
     """Call the function for every event of these types, at least once and in order.
 
         @on_event("task-failed", "task-revoked", group="alarm")

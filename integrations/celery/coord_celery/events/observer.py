@@ -35,7 +35,7 @@ class Observer:
         #: The call of the workflow whose step has failed last.  Further steps of its group may fail, too.
         self.failed_call = ""
 
-    def observe(self, name: str, headers: Mapping[str, Any]) -> "Observation":
+    def observe(self, name: str, headers: Mapping[str, Any]) -> Observation:
         """A message of the task `name` has arrived."""
         self.activity.has_received = True
         if ENTRY_HEADER in headers and _delay_of(headers):
@@ -69,7 +69,7 @@ class Observer:
 def _time_in(headers: Mapping[str, Any], name: str) -> float:
     try:
         return min(max(0.0, datetime.fromisoformat(headers.get(name, "")).timestamp()), SECONDS_MAX)
-    except (TypeError, ValueError, OverflowError, OSError):
+    except TypeError, ValueError, OverflowError, OSError:
         return 0.0
 
 

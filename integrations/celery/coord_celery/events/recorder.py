@@ -192,7 +192,7 @@ class Recording:
         recorder.arrived = self._delivery, details
 
     @classmethod
-    def of(cls, request: Any) -> "Recording | None":
+    def of(cls, request: Any) -> Recording | None:
         recorder = getattr(request.task.app, "coord_recorder", None)
         return None if recorder is None else cls(recorder, request)
 
@@ -247,7 +247,7 @@ def _details_at_arrival(request: Any) -> Details:
     resource = None if place is None else resource_at(place.path)
     try:
         sent = float(headers.get(SENT_HEADER) or 0)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         sent = 0
 
     key = ""
@@ -275,7 +275,7 @@ def _details_at_arrival(request: Any) -> Details:
 def _lock_of_workflow(kwargs: Any) -> str:
     try:
         return str(kwargs["coord_workflow"]["name"])
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         return ""
 
 

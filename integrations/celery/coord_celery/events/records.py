@@ -135,7 +135,7 @@ def decode(message: TopicMessage) -> Event:
     """Return the event in a message of the topic.  Raises `ValueError` if the message is not an event."""
     try:
         event = json.loads(message.payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         event = None
     if not isinstance(event, dict) or not isinstance(event.get(_TYPE), str):
         raise ValueError(f"message {message.offset} of the topic is not an event")

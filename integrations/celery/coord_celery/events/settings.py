@@ -30,7 +30,7 @@ class EventsSettings:
     logs: bool = False
 
     @classmethod
-    def read(cls, app: Celery) -> "EventsSettings | None":
+    def read(cls, app: Celery) -> EventsSettings | None:
         """Return the app's settings, or None if `coord_events_topic` is not set.  Raises `ImproperlyConfigured`."""
         conf: Any = app.conf
         topic = conf.get("coord_events_topic")
@@ -48,7 +48,7 @@ class EventsSettings:
         return cls(topic, durability == "sync", buffer, bool(conf.get("coord_events_in_worker", False)), logs)
 
     @classmethod
-    def demand(cls, app: Celery) -> "EventsSettings":
+    def demand(cls, app: Celery) -> EventsSettings:
         """Return the app's settings.  Raises `ImproperlyConfigured` also if `coord_events_topic` is not set."""
         settings = cls.read(app)
         if settings is None:

@@ -187,13 +187,13 @@ def _parse_event(payload: bytes, decode: Any) -> Any:
     """Decode an event; return None if the payload is not one."""
     try:
         return decode(payload)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         pass
 
     try:  # Python writes lone surrogates and NaN, which are not valid JSON
         fields = json.loads(payload, parse_constant=lambda _: None)
         return decode(json.dumps(fields, ensure_ascii=False).encode(errors="replace"))
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return None
 
 
@@ -479,7 +479,7 @@ def _eta_of(event: Event) -> float:
         return 0
     try:
         eta = datetime.fromisoformat(event.eta).timestamp()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return 0
     return min(eta, time() + 100 * _YEAR_S)
 

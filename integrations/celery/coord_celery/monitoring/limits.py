@@ -158,7 +158,7 @@ async def _read_shared(client: AsyncClient, root: str, limit: LimitState) -> lis
             client.list_locks(root, limit=_KEYS_MAX, kinds=("lock", "semaphore")),
             fetch_pause_left_s(client, root),
         )
-    except (errors.RequestError, errors.PermissionDenied):
+    except errors.RequestError, errors.PermissionDenied:
         return []
 
     limit.paused_until = time.time() + pause_left_s if pause_left_s else None

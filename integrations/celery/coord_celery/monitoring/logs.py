@@ -52,7 +52,7 @@ class Logs(TopicIndex):
     def _add_record(self, payload: bytes, offset: int, published: float) -> None:
         try:
             event = msgspec.json.decode(payload, type=_LoggedEvent)
-        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeError, RecursionError:
             return
 
         if offset and not self.bursts:  # the index does not start at the topic's first record

@@ -100,7 +100,7 @@ class Gate:
     held_since: float | None = None
     waits_since: float | None = None
 
-    def with_holders(self, row: ListedLock) -> "Gate":
+    def with_holders(self, row: ListedLock) -> Gate:
         """Return a copy with the limit and the holders that the cluster has listed."""
         gate = replace(self, limit=row.limit, taken=row.taken, holder="", owner=None, held_since=None, closed_until=None)
         is_semaphore = row.kind == "semaphore"

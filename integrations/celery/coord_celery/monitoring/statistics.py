@@ -3,12 +3,8 @@
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from coord_celery.monitoring.task_info import PENDING, SCHEDULED, State, TaskInfo
-
-_K = TypeVar("_K", bound=Hashable)
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +16,7 @@ class Spread:
     p95: float
 
     @classmethod
-    def of(cls, seconds: Iterable[float | None]) -> "Spread | None":
+    def of(cls, seconds: Iterable[float | None]) -> Spread | None:
         durations = sorted(duration for duration in seconds if duration is not None)
         if not durations:
             return None
@@ -39,7 +35,7 @@ class Summary:
     waiting: Spread | None
 
     @classmethod
-    def of(cls, tasks: Sequence[TaskInfo]) -> "Summary":
+    def of(cls, tasks: Sequence[TaskInfo]) -> Summary:
         return cls(
             states=Counter(task.shown_state for task in tasks),
             duration=Spread.of(task.runtime for task in tasks),
@@ -56,9 +52,9 @@ class Summary:
         return self.states[State.SUCCEEDED] + self.states[State.FAILED]
 
 
-def grouped(tasks: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]:
+def grouped[T, K: Hashable](tasks: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     """Return the tasks by a key.  They keep their order."""
-    groups = defaultdict[_K, list[_T]](list)
+    groups = defaultdict[K, list[T]](list)
     for task in tasks:
         groups[key(task)].append(task)
     return dict(groups)

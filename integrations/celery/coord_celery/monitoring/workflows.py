@@ -30,7 +30,7 @@ async def read_holders(client: AsyncClient, namespace: str, locks: Collection[st
     async def holder_of(path: str) -> str | None:
         try:
             holder = await client.lock(namespace + path).holder()
-        except (errors.RequestError, errors.PermissionDenied):
+        except errors.RequestError, errors.PermissionDenied:
             return None
         return "" if holder is None else holder.owner.label
 

@@ -40,7 +40,7 @@ _FILE_NAME = "order"
 class ArrivalOrder:
     """The ring of one worker.  Forked children inherit it, and spawned children open its file."""
 
-    of_worker: ClassVar["ArrivalOrder | None"] = None
+    of_worker: ClassVar[ArrivalOrder | None] = None
 
     def __init__(self, directory: Path | None) -> None:
         """Map the ring.  `directory`: the directory of the shared state; None if the pool has no processes."""

@@ -154,5 +154,5 @@ def _search(marks: Collection[RunMark]) -> list[ProcessId]:
 def _environment_of(process: Path) -> set[bytes]:
     try:
         return set((process / "environ").read_bytes().split(b"\0"))
-    except (FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or belongs to another user
+    except FileNotFoundError, ProcessLookupError, PermissionError:  # it has ended, or belongs to another user
         return set()

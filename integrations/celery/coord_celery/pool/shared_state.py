@@ -154,7 +154,7 @@ class Renewals:
     Times are those of `time.time`, like a message's time of receipt.
     """
 
-    def __init__(self, words: "memoryview[int] | None" = None) -> None:
+    def __init__(self, words: memoryview[int] | None = None) -> None:
         """`words`: their part of the shared state; None in a worker without pool processes."""
         self._words = memoryview(bytearray(8 * _Renewal.LENGTH)).cast("q") if words is None else words
 
@@ -187,7 +187,7 @@ class SharedState:
             raise ValueError(f"{path} is not a shared state file of this version")
 
     @classmethod
-    def create(cls, directory: Path, *, margin_ns: int) -> "SharedState":
+    def create(cls, directory: Path, *, margin_ns: int) -> SharedState:
         """Create the shared state of the calling process."""
         path = directory / _FILE_NAME
         path.write_bytes(_MAGIC.to_bytes(8, "little") + bytes(8 * (_Header.LENGTH - 1 + SLOTS_MAX * _Slot.LENGTH)))
@@ -235,7 +235,7 @@ class SharedState:
     def renewals(self) -> Renewals:
         return Renewals(self._words[_Header.RENEWALS : _Header.RENEWALS + _Renewal.LENGTH])
 
-    def claim(self) -> "Slot":
+    def claim(self) -> Slot:
         """Child: claim a free slot for the calling process."""
         # This lock excludes the other pool processes.  The kernel releases it if this process dies.
         fcntl.lockf(self._fd, fcntl.LOCK_EX)
@@ -250,7 +250,7 @@ class SharedState:
         finally:
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
-    def occupied(self) -> Iterator["Slot"]:
+    def occupied(self) -> Iterator[Slot]:
         """Yield every claimed slot, also those of dead processes."""
         for index in range(self._words[_Header.SLOTS_USED]):
             slot = self._slot(index)
@@ -262,7 +262,7 @@ class SharedState:
         self._map.close()
         os.close(self._fd)
 
-    def _slot(self, index: int) -> "Slot":
+    def _slot(self, index: int) -> Slot:
         start = _Header.LENGTH + index * _Slot.LENGTH
         return Slot(index, self._words[start : start + _Slot.LENGTH])
 
@@ -272,7 +272,7 @@ class Slot:
 
     __slots__ = ("_words", "index")
 
-    def __init__(self, index: int, words: "memoryview[int]") -> None:
+    def __init__(self, index: int, words: memoryview[int]) -> None:
         self.index = index
         self._words = words
 

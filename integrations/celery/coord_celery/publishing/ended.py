@@ -12,7 +12,7 @@ RESPONSE_TIMEOUT_S = 1.0
 #: How long a result backend is skipped after a timeout or an error, in seconds.
 _BACKOFF_S = 30.0
 #: When the result backend of each app may be queried again (`time.monotonic`).
-_next_query_s: "WeakKeyDictionary[Celery, float]" = WeakKeyDictionary()
+_next_query_s: WeakKeyDictionary[Celery, float] = WeakKeyDictionary()
 
 #: The modules of result backends that only the caller's thread can query: each thread has its own reply queue with RPC, and its own
 #: database connection with Django.  These backends hang only if the broker or the project's database hangs.

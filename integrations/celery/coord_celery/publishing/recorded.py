@@ -50,7 +50,7 @@ def send_recorded(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /,
     options["router"] = router
     try:
         result = send(name, args, kwargs, **options)
-    except (SoftTimeLimitExceeded, errors.CoordError):  # a signal's handler has raised it
+    except SoftTimeLimitExceeded, errors.CoordError:  # a signal's handler has raised it
         raise
     except Exception as error:
         _record(app, name, task_id="", error=type(error).__name__)

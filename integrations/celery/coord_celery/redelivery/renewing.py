@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from queue import Empty
-from typing import Any, TypeVar
+from typing import Any
 
 from coord_celery.adapter.pools import Pool
 from coord_celery.adapter.redis_faults import is_abandoned
@@ -35,8 +35,6 @@ INTERVAL_S = 2.0
 _REFRESH_PART = 1 / 3
 #: While the thread cannot reach Redis, it remembers at most this many tags to remove.  Older ones stay until the lease ends.
 _ACKNOWLEDGED_MAX = 100_000
-
-_T = TypeVar("_T")
 
 
 @dataclass(slots=True, eq=False)
@@ -247,7 +245,7 @@ class Renewer:
             kept = store.prune(lease, [delivery.tag for delivery in batch])
             self._deliveries.difference_update(delivery for delivery in batch if delivery.tag not in kept)
 
-    def _batches(self, store: LeaseStore, items: Sequence[_T]) -> Iterator[Sequence[_T]]:
+    def _batches[T](self, store: LeaseStore, items: Sequence[T]) -> Iterator[Sequence[T]]:
         """Yield the items in batches.  Renew the lease between them whenever that is due."""
         for start in range(0, len(items), BATCH_MESSAGES_MAX):
             yield items[start : start + BATCH_MESSAGES_MAX]

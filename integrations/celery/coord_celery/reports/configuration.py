@@ -70,7 +70,7 @@ class ChangedOptions(msgspec.Struct):
 class Configuration(ChangedOptions):
     options: Options = {}
 
-    def followed_by(self, options: Options, worker: str) -> "Configuration":
+    def followed_by(self, options: Options, worker: str) -> Configuration:
         """A subject that only one of the two has, such as a new task, is no change."""
         now = round(time.time())
         changes = list[ChangedOption]()
@@ -127,7 +127,7 @@ class ConfigurationReport:
         version, content = value.get() or (0, b"")
         try:
             configuration = msgspec.json.decode(content, type=Configuration)
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             configuration = Configuration(options=options)
 
         if options != self._stored:

@@ -111,7 +111,7 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
         return self.recent.count("f") >= max(_OFTEN_MIN, len(self.recent) / 10)
 
     @classmethod
-    def of_kind(cls, run: Run) -> "Runs":
+    def of_kind(cls, run: Run) -> Runs:
         runs = cls.of_entry(run, task="")
         runs.counts = {str(run.outcome): 1}
         if runs.success:
@@ -124,14 +124,14 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
         return runs
 
     @classmethod
-    def of_entry(cls, run: Run, task: str) -> "Runs":
+    def of_entry(cls, run: Run, task: str) -> Runs:
         if run.outcome == Outcome.SUCCEEDED:
             return cls(success=run, longest=run.took, task=task)
         if run.outcome in FAILURES:
             return cls(failure=run, task=task)
         return cls(other=run, task=task)
 
-    def merged(self, new: "Runs") -> "Runs":
+    def merged(self, new: Runs) -> Runs:
         """Return these runs, followed by `new`."""
         failure = _newer(self.failure, new.failure)
         failed_there = sum(runs.failed_there for runs in (self, new) if _is_same_worker(runs.failure, failure))
@@ -153,7 +153,7 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
             task=new.task or self.task,
         )
 
-    def _recent_with(self, new: "Runs") -> tuple[str, float]:
+    def _recent_with(self, new: Runs) -> tuple[str, float]:
         """Return the merged `recent` and `failing_since`.  Successes that are stored late do not interrupt later failures."""
         if time_of(new.success) >= self.failing_since:
             return self.recent + new.recent, new.failing_since
@@ -184,11 +184,11 @@ class Shard(msgspec.Struct, omit_defaults=True):
     since: Seconds = 0
 
     @classmethod
-    def decode(cls, content: bytes) -> "Shard":
+    def decode(cls, content: bytes) -> Shard:
         """A damaged shard counts as one that has just dropped all rows."""
         try:
             return msgspec.json.decode(content, type=cls)
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             return cls(since=time.time())
 
     def encode(self) -> bytes:

@@ -110,10 +110,10 @@ class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
         return queue.empty_at
 
     @classmethod
-    def decode(cls, content: bytes) -> "AppReport | None":
+    def decode(cls, content: bytes) -> AppReport | None:
         try:
             return msgspec.json.decode(content, type=cls)
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             return None
 
 

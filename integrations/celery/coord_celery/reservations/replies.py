@@ -28,7 +28,7 @@ QUEUES_MAX = 1_000
 _QUEUES_TTL_S = 7 * 86400.0
 
 #: The `AsyncResult` objects that callers still hold, by reply queue and task id.
-_results: "WeakValueDictionary[tuple[str, str], Any]" = WeakValueDictionary()
+_results: WeakValueDictionary[tuple[str, str], Any] = WeakValueDictionary()
 
 
 def are_forwarded(task: Task) -> bool:

@@ -145,11 +145,11 @@ class QueuedTask:
             return True
         return lock is not None and self.stands_in_for.is_lost(lock, self.task_id)
 
-    def after_send(self, older: "QueuedTask") -> "QueuedTask":
+    def after_send(self, older: QueuedTask) -> QueuedTask:
         """Return what to store when the message is sent, and has replaced the older task."""
         return replace(self, oldest=older.oldest, turn=older.turn, replaced_until=older.needed_until)
 
-    def before_send(self, older: "QueuedTask | None") -> "QueuedTask":
+    def before_send(self, older: QueuedTask | None) -> QueuedTask:
         """Return what to store until the message is sent.  It lasts as long as the older task may need it."""
         if not self.is_replaceable:
             return self  # this task does not replace the older one: both run
@@ -167,12 +167,12 @@ class QueuedTask:
             return pending.instead_of_any()
         return pending
 
-    def instead_of_any(self) -> "QueuedTask":
+    def instead_of_any(self) -> QueuedTask:
         """Return a reservation for which no message is dropped until its own is sent."""
         named = [task_id for task_id in self.instead_of if task_id != ANY_TASK]
         return replace(self, instead_of=(*named[: _REPLACED_MAX - 1], ANY_TASK))
 
-    def takes_place_of(self, queued: "QueuedTask") -> bool:
+    def takes_place_of(self, queued: QueuedTask) -> bool:
         """Whether this call replaces a queued task with its key.  Otherwise the call is a duplicate."""
         if self.is_replaceable and not self.is_retry:
             return True
@@ -183,7 +183,7 @@ class QueuedTask:
             return False
         return self.is_due_long_before(queued)
 
-    def is_due_long_before(self, other: "QueuedTask") -> bool:
+    def is_due_long_before(self, other: QueuedTask) -> bool:
         return other.due > self.due + LATER_S
 
     def condition(self) -> Condition:
@@ -192,7 +192,7 @@ class QueuedTask:
 
     @classmethod
     @functools.lru_cache(maxsize=64)  # the cache helps because all duplicates of a task read the same value
-    def decode(cls, value: bytes) -> "QueuedTask | None":
+    def decode(cls, value: bytes) -> QueuedTask | None:
         """Return the content of the value; None if it is damaged, or was cleared: then it reserves nothing."""
         try:
             fields = json.loads(value)
@@ -225,7 +225,7 @@ class QueuedTask:
                 stands_in_for=SilentHolder.parse(fields.get("stands_in_for")),
                 options=options,
             )
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
+        except ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError:
             return None
 
 

@@ -25,7 +25,7 @@ class SilentHolder:
         return f"{self.token} {self.task_id}"
 
     @classmethod
-    def parse(cls, text: Any) -> "SilentHolder | None":
+    def parse(cls, text: Any) -> SilentHolder | None:
         if not isinstance(text, str):
             return None
         token, _, task_id = text.partition(" ")

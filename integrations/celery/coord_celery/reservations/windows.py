@@ -73,7 +73,7 @@ class Windows(msgspec.Struct, frozen=True, omit_defaults=True):
                 return window
         return None
 
-    def changed(self, window: Window) -> "Windows":
+    def changed(self, window: Window) -> Windows:
         """Return a copy in which `window` replaces the one with the same task id."""
         windows = list(self.windows)
         for index, old in enumerate(self.windows):
@@ -81,7 +81,7 @@ class Windows(msgspec.Struct, frozen=True, omit_defaults=True):
                 windows[index] = window
         return replace(self, windows=tuple(windows))
 
-    def without(self, task_id: str) -> "Windows":
+    def without(self, task_id: str) -> Windows:
         others = tuple(window for window in self.windows if window.task_id != task_id)
         return replace(self, windows=others)
 

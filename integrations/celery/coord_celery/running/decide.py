@@ -15,7 +15,7 @@ first one has ended, and runs if the first one's process dies.
 import math
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from celery.exceptions import Ignore
 
@@ -23,7 +23,7 @@ from coord_celery.definition.options import GuardOptions
 from coord_celery.errors import CoordUnavailable, SingletonConflict, SingletonError
 
 #: The values of `Blocked.reason`, which explains them.  "done" is not among them: it needs no decision.
-Reason: TypeAlias = Literal["copy", "full", "parked", "paused", "rate"]
+type Reason = Literal["copy", "full", "parked", "paused", "rate"]
 
 _DESCRIPTIONS: dict[Reason, str] = {"rate": "rate_limit is reached", "paused": "its limit is paused"}
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
-from typing import Any, ClassVar, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Protocol, Self
 
 from coord_celery.copies import can_have_copies, may_have_lost_connection, message_id_to_run, message_lock_path
 from coord_celery.definition.call_key import Keyed, PassedOn, arguments_for_key, as_received, key_of_call
@@ -32,8 +32,6 @@ logger = logging.getLogger("coord.celery")
 
 _FENCES = {"abort": LeaseFence.ABORT, "raise": LeaseFence.RAISE, "ignore": LeaseFence.NONE}
 _UNKNOWN = Demand(needs=(), key="", ordered=False, grace_ms=0)
-
-_T = TypeVar("_T")
 
 
 class ClassTraits(Protocol):
@@ -61,11 +59,11 @@ class Guarded(Keyed, Protocol):
     @property
     def tracks_started(self) -> bool: ...
     @property
-    def _own_run(self) -> "Run | None": ...
-    def _of_run(self, run: "Run | None") -> Self: ...
+    def _own_run(self) -> Run | None: ...
+    def _of_run(self, run: Run | None) -> Self: ...
     def _coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None: ...
     def _coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int: ...
-    def _coord_with_models(self, function: Callable[[Any, Any], _T], args: Any, kwargs: Any) -> _T: ...
+    def _coord_with_models[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any) -> T: ...
 
 
 class Phase(Enum):
@@ -86,7 +84,7 @@ class Run:
     #: The id as text.  Celery's request keeps the type that the caller gave, such as `UUID`: its results are matched by that.
     task_id: str
     #: Arguments of the run.
-    call: "Call"
+    call: Call
     #: Celery's request of this run.
     request: Any = field(init=False)
     key: str = ""
@@ -166,7 +164,7 @@ class Run:
         rate = self._value_of("rate_limit", options._rate_of)
         self.demand = demand_of(options, task.name, self.key, limit, uses, str(route), rate=rate)
 
-    def _value_of(self, option: str, evaluate: Callable[[Call], _T]) -> _T:
+    def _value_of[T](self, option: str, evaluate: Callable[[Call], T]) -> T:
         """Return the value of an option for this call.  Only a function needs the models, whose validation takes time."""
         if not callable(getattr(self.options, option, None)):
             return evaluate(self.call)
@@ -177,7 +175,7 @@ class Run:
         cost = self._apply(self.task._coord_limit_cost, limit)
         return Use(limit, key, cost)
 
-    def _apply(self, function: Callable[[Limit, Any, Any], _T], limit: Limit) -> _T:
+    def _apply[T](self, function: Callable[[Limit, Any, Any], T], limit: Limit) -> T:
         """Call `function` with the message's arguments.  If that fails, use those that a subclass's `__call__` has passed on."""
         args, kwargs = self.call
         passed_on = PassedOn(args), kwargs
@@ -337,7 +335,7 @@ class Run:
                 grant.check()
             if stamp := stamp_in(vars(self.request)):
                 WorkflowRun.parse(stamp).check(self.task._coord_link.client())
-        except (LockLost, CoordUnavailable):
+        except LockLost, CoordUnavailable:
             raise
         except errors.RetryableError as error:
             raise CoordUnavailable(self.key, reason=str(error)) from error

@@ -264,7 +264,7 @@ def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], A
         if run.outcome.action is Action.RUN:
             return interruptions.call_body(run, inner, run.task)
         return run.outcome.get()
-    except (Retry, Reject):
+    except Retry, Reject:
         is_last_attempt = False
         raise
     finally:

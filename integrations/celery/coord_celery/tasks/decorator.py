@@ -1,9 +1,11 @@
 """`@singleton_task` and `@limited_task`: `app.task(base=...)` with the options checked first."""
 
+from __future__ import annotations  # public signatures have types that only type checkers import
+
 import functools
 from collections.abc import Callable, Sequence
 from types import MethodType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from celery import Celery, Task, current_app, shared_task
 
@@ -16,10 +18,10 @@ from coord_celery.tasks.task import LimitedTask, SingletonTask
 from coord_core.client.arguments import Seconds
 
 if TYPE_CHECKING:
-    from coord_celery.tasks.typed import Bind, Decorator
+    from coord_celery.tasks.typed import Decorator
 
 
-def singleton_task(
+def singleton_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]](
     app: Celery | None = None,
     *,
     key: str | KeyFunction | None = None,
@@ -38,9 +40,9 @@ def singleton_task(
     limits: Sequence[Limit] = (),
     on_lost: str = "abort",
     on_unavailable: tuple[str, str] = ("raise", "retry"),
-    bind: "Bind" = False,  # type: ignore[assignment]
+    bind: Bind = False,  # type: ignore[assignment]
     **celery_task_options: Any,
-) -> "Decorator[Bind]":
+) -> Decorator[Bind]:
     """Declare a task that is queued or running only once at a time for each key.
 
         @singleton_task(app, bind=True, unique_on=("user_id",))
@@ -74,7 +76,7 @@ def singleton_task(
     return _make_decorator(app, SingletonTask, {"singleton": options}, {"bind": bind, **celery_task_options})
 
 
-def limited_task(
+def limited_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]](
     app: Celery | None = None,
     *,
     limit: int | Callable[..., int] | None = None,
@@ -88,9 +90,9 @@ def limited_task(
     wait_timeout: Seconds | None = None,
     on_lost: str = "abort",
     on_unavailable: tuple[str, str] = ("raise", "retry"),
-    bind: "Bind" = False,  # type: ignore[assignment]
+    bind: Bind = False,  # type: ignore[assignment]
     **celery_task_options: Any,
-) -> "Decorator[Bind]":
+) -> Decorator[Bind]:
     """Declare a task that runs at most `limit` times at once, or starts at most as often as `rate_limit` allows, on all workers
     together.
 
@@ -139,7 +141,7 @@ def _check_app(app: Any, name: str) -> None:
 
 def _make_decorator(
     app: Celery | None, guard: type, declared: dict[str, GuardOptions], celery_task_options: dict[str, Any]
-) -> "Decorator[Any]":
+) -> Decorator[Any]:
     """Return the decorator: `app.task` with a base class that combines ours and the user's."""
     base = _with_guard(guard, celery_task_options.pop("base", None))
     (options,) = declared.values()

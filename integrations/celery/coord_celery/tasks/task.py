@@ -16,7 +16,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from celery import Celery, Task
 
@@ -53,7 +53,6 @@ from coord_celery.tasks import hooks
 from coord_core.protocol.locks import LockParty
 
 _UNKNOWN: Any = object()
-_T = TypeVar("_T")
 
 #: Called with the app when Celery binds a guarded task.  `coord_celery.app` imports this module, and adds `init_app`.
 bind_callbacks: list[Callable[[Celery], object]] = []
@@ -73,7 +72,7 @@ class Coord:
 
     __slots__ = ("_run", "_task")
 
-    def __init__(self, task: "GuardedTask", hold: Run | None) -> None:
+    def __init__(self, task: GuardedTask, hold: Run | None) -> None:
         """`hold` is the run.  The argument keeps this name for compatibility."""
         self._task = task
         self._run = hold
@@ -145,7 +144,7 @@ class Body:
     def converter(self) -> Callable[[Any, Any], Arguments] | None:
         return converter_of(self._function)
 
-    def __get__(self, task: "GuardedTask | None", task_class: type | None = None) -> Callable[..., Any]:
+    def __get__(self, task: GuardedTask | None, task_class: type | None = None) -> Callable[..., Any]:
         body: Callable[..., Any] = self._function.__get__(task, task_class)
         if task is None:
             return body
@@ -284,14 +283,14 @@ class GuardedTask(Task):  # type: ignore[misc]
 
         return self._coord_apply(key_of, args, kwargs, with_models=option is not None)
 
-    def _coord_apply(self, function: Callable[[Any, Any], _T], args: Any, kwargs: Any, *, with_models: bool = True) -> _T:
+    def _coord_apply[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any, *, with_models: bool = True) -> T:
         """Call `function(args, kwargs)` with the arguments as the body gets them."""
         args, kwargs = as_sent(self, args or (), kwargs or {})
         if not with_models:
             return function(args, kwargs)
         return self._coord_with_models(function, args, kwargs)
 
-    def _coord_with_models(self, function: Callable[[Any, Any], _T], args: Any, kwargs: Any) -> _T:
+    def _coord_with_models[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any) -> T:
         """Call `function(args, kwargs)`.  With `pydantic=True`, a dict that stands for a model gets the model's attributes."""
         if self._coord_models is None:
             return function(args, kwargs)

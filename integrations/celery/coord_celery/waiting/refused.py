@@ -36,7 +36,7 @@ class KeptTasks:
         self._lot = client.parking(path)
 
     @classmethod
-    def of_project(cls, app: Celery, client: Client, project: Project) -> "KeptTasks":
+    def of_project(cls, app: Celery, client: Client, project: Project) -> KeptTasks:
         """Return the tasks that wait until the project has a worker again (`task_dispatcher.py`)."""
         return cls(client, project_path(parking_path(app), project.name))
 
@@ -103,7 +103,7 @@ class RefusedTask:
             return None
         try:
             return self.message.read_call()
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
 

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 from celery import Celery
 from kombu.messaging import Producer
@@ -75,8 +74,6 @@ PROBE_S = 5.0
 
 #: Maximum number of standby workers that are searched for one of another project.
 _WAITERS_MAX = 1_000
-
-T = TypeVar("T")
 
 
 class _StoppedError(Exception):
@@ -224,7 +221,7 @@ class TaskDispatcher:
         KeptTasks.of_project(self._app, client, owner).add(piece)
         client.parking(parking_path(self._app)).unpark(piece.key, piece.id)
 
-    def _retry(self, attempt: Callable[[], T], term: _Term | None) -> T:
+    def _retry[T](self, attempt: Callable[[], T], term: _Term | None) -> T:
         """Repeat an attempt until it succeeds.  Raises `_StoppedError` to leave the task to another worker.
 
         `term`: None for a standby dispatcher, which tries only once.

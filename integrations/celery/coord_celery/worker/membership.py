@@ -91,7 +91,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     is_overloaded: bool = False
 
     @classmethod
-    def of(cls, worker: Any) -> "WorkerInfo":
+    def of(cls, worker: Any) -> WorkerInfo:
         app, pool = worker.app, worker.pool_cls.__module__.rpartition(".")[2]
         found = cls(os.urandom(8).hex(), worker.hostname, pool, slots_of(worker), app.coord_link.settings.events_topic)
         queues = sorted(queue.name for queue in app.amqp.queues.consume_from.values() if not queue.auto_delete)
@@ -99,7 +99,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
             queues=queues, definitions=definitions_of(app), activity=DISCONNECTED, activity_since=round(time.time())
         )
 
-    def changed(self, queues: Sequence[str] | None = None, **fields: Any) -> "WorkerInfo":
+    def changed(self, queues: Sequence[str] | None = None, **fields: Any) -> WorkerInfo:
         """Return a copy with other fields.  Its list of queues is truncated if it would be too large."""
         queues = self.queues if queues is None else tuple(queues)
         found = msgspec.structs.replace(self, queues=queues, **fields)
@@ -109,10 +109,10 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
         return found
 
     @classmethod
-    def decode(cls, metadata: bytes) -> "WorkerInfo | None":
+    def decode(cls, metadata: bytes) -> WorkerInfo | None:
         try:
             return msgspec.json.decode(metadata, type=cls)
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             return None
 
 

@@ -46,7 +46,7 @@ class StepHasEnded(Exception):
 
 
 class _CurrentStep(threading.local):
-    holding: "Holding | None" = None
+    holding: Holding | None = None
 
 
 #: The workflow step that runs in this thread.
