@@ -75,8 +75,10 @@ def members_of(path: str) -> dict[str, Any]:
 def types_in(annotation: Any) -> Iterator[Any]:
     """Yield the definitions of coord's types in an annotation."""
     for part in annotation.iterate(flat=True) if isinstance(annotation, griffe.Expr) else ():
-        if isinstance(part, griffe.ExprName) and part.canonical_path.startswith(tuple(PACKAGES)):
-            yield find(part.canonical_path)
+        path = part.canonical_path if isinstance(part, griffe.ExprName) else ""
+        is_type_parameter = "[" in path
+        if path.startswith(tuple(PACKAGES)) and not is_type_parameter:
+            yield find(path)
 
 
 @functools.cache

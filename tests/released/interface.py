@@ -7,57 +7,47 @@
 
 A new optional name or argument breaks nobody; a removed or newly required one does.  `complaints` compares a released text with the
 current one, and lists each breaking change.
-
-A record that has no public name, but is returned by something public, is listed by its bare name (`LockParty.label`): programs read
-its fields, and do not import it.  If only a hidden alias (`coord_core.aliases`) returns it, it is internal, and keeps just the
-fields that a release has already recorded.
 """
 
 import dataclasses
 import enum
 import inspect
 import re
-import typing
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from importlib import import_module
 from typing import Any
 
 import click
 
-from coord_core.aliases import _Alias, _AliasOfPart
 from coord_core.cli.main import coord
-from tests.released.modules import PACKAGES
+from scripts.public_api import pages
+from tests.released.modules import PACKAGES, all_modules
 
 #: Special methods that programs call through syntax: `with`, `for`, `await`, and calling the object.
 _SPECIAL_METHODS = {"__enter__", "__aenter__", "__iter__", "__next__", "__aiter__", "__anext__", "__await__", "__call__"}
 _LINE = re.compile(r"(?P<call>(async )?(?P<name>[\w.]+)(\((?P<arguments>.*)\))?)( < (?P<bases>.*))?$")
 
 
-def interface(modules: Iterable[str], *, follow_aliases: bool = True) -> list[str]:
-    """Return the lines of all public names of `modules`, sorted.
-
-    `follow_aliases`: also list the records that only hidden aliases return.
-    """
+def interface(modules: Iterable[str]) -> list[str]:
+    """Return the lines of all public names of `modules`, sorted."""
     public = dict(_public_objects(modules))
-    lines = [line for name, thing in public.items() for line in _interface_lines(name, thing, public.values())]
-    lines += [line for kind in _returned_records(public.values(), follow_aliases) for line in _members(kind.__name__, kind)]
-    return sorted(set(lines))
+    return sorted({line for name, thing in public.items() for line in _interface_lines(name, thing, public.values())})
 
 
-def lines_to_record(modules: Collection[str], released: Iterable[str]) -> list[str]:
-    """Return the lines that a new release promises.  `released`: the lines of all earlier releases."""
-    promised = names_of(interface(modules, follow_aliases=False)) | names_of(released)
-    return [line for line in interface(modules) if _name_of(line) in promised]
+def in_reference(lines: Iterable[str]) -> list[str]:
+    """Return the lines of the names and members that the reference shows, by any of their import paths."""
+    shown = set()
+    for page in pages():
+        for path, members in page.names.items():
+            name = path.rpartition(".")[2]
+            shown.update([name], (f"{name}.{member}" for member in (*members, *_SPECIAL_METHODS)))
+    modules = {module for package in PACKAGES for module in all_modules(package)}
 
+    def without_module(path: str) -> str:
+        first, _, last = path.rpartition(".")
+        return last if first in modules else f"{without_module(first)}.{last}"
 
-def hidden_aliases(modules: Iterable[str]) -> set[str]:
-    """Return the names of the hidden aliases of public classes."""
-    classes = {name: thing for name, thing in _public_objects(modules) if inspect.isclass(thing)}
-    return {f"{name}.{member}" for name, kind in classes.items() for member in dir(kind) if _is_alias(kind, member)}
-
-
-def names_of(lines: Iterable[str]) -> set[str]:
-    return set(map(_name_of, lines))
+    return [line for line in lines if without_module(_LINE.match(line)["name"]) in shown]
 
 
 def commands() -> list[str]:
@@ -87,18 +77,10 @@ def _interface_lines(name: str, thing: Any, public: Collection[Any]) -> Iterator
 
 def _members(name: str, kind: type) -> Iterator[str]:
     for home in _own_base_classes(kind):
-        for member in {*vars(home), *getattr(home, "__annotations__", {})}:
+        for member in {*vars(home), *inspect.get_annotations(home)}:
             if member[0] != "_" or member in _SPECIAL_METHODS:
                 found = getattr(kind, member, None)
                 yield _format_signature(f"{name}.{member}", found) if inspect.isroutine(found) else f"{name}.{member}"
-
-
-def _is_alias(kind: type, member: str) -> bool:
-    return isinstance(inspect.getattr_static(kind, member, None), _Alias | _AliasOfPart)
-
-
-def _name_of(line: str) -> str:
-    return _LINE.match(line)["name"]
 
 
 def _own_base_classes(kind: type) -> list[type]:
@@ -109,8 +91,6 @@ def _own_base_classes(kind: type) -> list[type]:
 def _format_signature(name: str, call: Callable[..., Any]) -> str:
     if isinstance(call, enum.EnumType):  # its arguments are Python's own, and each release of Python describes them differently
         return f"{name}(value, names=..., *, module=..., qualname=..., type=..., start=..., boundary=...)"
-    if isinstance(call, typing.NewType):  # older Pythons give it no signature
-        return name
     try:
         signature = inspect.signature(call)
     except TypeError, ValueError:  # some built-ins have no signature, for example an exception class with the default constructor
@@ -121,57 +101,7 @@ def _format_signature(name: str, call: Callable[..., Any]) -> str:
         if parameter.name != "self"
     ]
     text = str(inspect.Signature(parameters)).replace("=Ellipsis", "=...")
-    # before Python 3.12, asyncio marks coroutine functions with `_is_coroutine`
-    is_async = inspect.iscoroutinefunction(call) or hasattr(call, "_is_coroutine")
-    return f"{'async ' if is_async else ''}{name}{text}"
-
-
-def _returned_records(public: Iterable[Any], follow_aliases: bool) -> list[type]:
-    """Return coord's record classes that public names return.  One that becomes public itself stays in the list."""
-    known = list(public)
-    found = []
-    for thing in known:  # the list grows during the loop
-        for kind in _exposed_types(thing, follow_aliases):
-            if kind.__module__.startswith(PACKAGES) and _is_record(kind) and kind not in found:
-                known.append(kind)
-                found.append(kind)
-    return found
-
-
-def _is_record(kind: type) -> bool:
-    return dataclasses.is_dataclass(kind) or issubclass(kind, tuple) or hasattr(kind, "__struct_fields__")
-
-
-def _exposed_types(thing: Any, follow_aliases: bool) -> Iterator[type]:
-    if not inspect.isclass(thing):
-        yield from _classes(_hints(thing).get("return"))
-    elif thing.__module__.startswith(PACKAGES) and not issubclass(thing, enum.Enum):
-        for name, hint in _hints(thing).items():
-            if name[0] != "_":
-                yield from _classes(hint)
-        for name, defined in (item for home in _own_base_classes(thing) for item in vars(home).items()):
-            if name[0] == "_":
-                continue
-            if _is_alias(thing, name) and not follow_aliases:
-                continue
-            member = getattr(thing, name, defined)  # for an alias, this is its target
-            call = member.fget if isinstance(member, property) else getattr(member, "func", member)
-            yield from _classes(_hints(call).get("return"))
-
-
-def _hints(thing: Any) -> Mapping[str, Any]:
-    try:
-        return typing.get_type_hints(thing)
-    except TypeError, NameError:  # the object has no type hints, or a hint names a type that is imported only for type checkers
-        return {}
-
-
-def _classes(hint: Any) -> Iterator[type]:
-    for part in (hint, typing.get_origin(hint)):
-        if inspect.isclass(part):
-            yield part
-    for argument in typing.get_args(hint):
-        yield from _classes(argument)
+    return f"{'async ' if inspect.iscoroutinefunction(call) else ''}{name}{text}"
 
 
 def command_lines(path: str, command: click.Command, context: click.Context) -> Iterator[str]:

@@ -16,7 +16,7 @@ from coord_core.storage.sqlite.backup_creation import save
 from coord_core.testing.real_cluster import RealCluster
 from tests.released import access_tokens, entries, releases
 from tests.released.contents import fill, found
-from tests.released.interface import commands, lines_to_record
+from tests.released.interface import commands, in_reference, interface
 from tests.released.modules import public_modules
 from tests.support.cluster.nodes import Nodes
 from tests.support.waiting import until
@@ -28,7 +28,7 @@ _SNAPSHOTS = ("--snapshots.entries", "100", "--snapshots.trailing-entries", "40"
 def record(release: Path) -> None:
     release.mkdir(exist_ok=True)
     if find_spec("airflow"):
-        _record_names(release, releases.AIRFLOW, public_modules(airflow=True))
+        _write(release / releases.AIRFLOW, in_reference(interface(public_modules(airflow=True))))
         return
     # Imported here, because Airflow's environment lacks the dependencies of these modules.
     from tests.released import plugins, routes, tasks
@@ -37,17 +37,13 @@ def record(release: Path) -> None:
     _write(release / releases.PLUGINS, plugins.plugins())
     with RealCluster(1) as cluster:
         tasks.write(release / releases.TASKS, cluster.url)
-    _record_names(release, releases.NAMES, public_modules())
+    _write(release / releases.NAMES, in_reference(interface(public_modules())))
     _write(release / releases.COMMANDS, commands())
     entries.write(release / releases.ENTRIES)
     with Nodes(3, flags=_SNAPSHOTS, network="proxy", token=access_tokens.CLUSTER_TOKEN) as nodes:
         nodes.start_all()
         _record_contents(release, nodes)
         _record_files(release, nodes)
-
-
-def _record_names(release: Path, part: str, modules: list[str]) -> None:
-    _write(release / part, lines_to_record(modules, releases.all_lines(part, but=release)))
 
 
 def _record_contents(release: Path, nodes: Nodes) -> None:

@@ -22,15 +22,13 @@ TASKS = "tasks.json"
 #: The Celery tasks that wait in the stored cluster, and the access tokens that it accepts or has revoked.
 WAITING = "waiting.json"
 TOKENS = "tokens.json"
-PARTS = (STORED, FOUND, ENTRIES, NAMES, COMMANDS, AIRFLOW, ROUTES, PLUGINS, TASKS, WAITING, TOKENS)
+#: Every release keeps these.  Only the last one keeps the parts with its names, commands and routes.
+DATA_PARTS = (STORED, FOUND, ENTRIES, TASKS, WAITING, TOKENS)
 #: The parts that were not recorded for the first releases.
-LACKING = {
-    "22fe45c": {WAITING, TOKENS, ROUTES, PLUGINS},
-    "501fa34": {WAITING, TOKENS, ROUTES, PLUGINS},
-    "88bb08f": {WAITING, TOKENS},
-    "15949e2": {WAITING, TOKENS},
-}
+LACKING = {commit: {WAITING, TOKENS} for commit in ("22fe45c", "501fa34", "88bb08f", "15949e2")}
 
+#: The last release, 0.9.0.
+LAST = HOME / "0c1b903"
 RELEASES = sorted(path.parent for path in HOME.glob(f"*/{FOUND}"))
 
 
@@ -40,8 +38,3 @@ def having(part: str) -> list[Path]:
 
 def lines(release: Path, part: str) -> list[str]:
     return (release / part).read_text().splitlines()
-
-
-def all_lines(part: str, *, but: Path | None = None) -> list[str]:
-    """Return the lines of this part in all releases."""
-    return [line for release in having(part) if release != but for line in lines(release, part)]

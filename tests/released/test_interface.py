@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.released.interface import command_complaints, complaints
+from tests.released.interface import command_complaints, complaints, in_reference
 from tests.released.routes import described
 
 
@@ -38,6 +38,12 @@ def test_removed_or_newly_required_names_are_breaking_changes(was: str, now: str
 )
 def test_new_optional_names_are_not_breaking_changes(was: str, now: str) -> None:
     assert complaints([was], [now, "m.new()"]) == []
+
+
+@pytest.mark.more
+def test_record_has_only_the_names_that_the_reference_shows() -> None:
+    shown = ["coord_core.Client.lock(path)", "coord_core.Client.__enter__()", "coord_core.errors.LockLost < LostError"]
+    assert in_reference([*shown, "coord_core.Client.plumbing()", "coord_celery.SingletonTask.on_bound(app)"]) == shown
 
 
 def test_removed_commands_and_removed_or_newly_required_options_are_breaking_changes() -> None:

@@ -1,6 +1,5 @@
-"""What a release stored opens in today's nodes, and what it offered is still there."""
+"""What any release stored opens in today's nodes, and what the last one offered is still there."""
 
-import functools
 import json
 import tarfile
 from collections.abc import Callable
@@ -13,7 +12,7 @@ from coord_core.cli.exits import Exit
 from tests.released import releases
 from tests.released.access_tokens import CLUSTER_TOKEN, RIGHTS, allowed_actions
 from tests.released.contents import found, resumed
-from tests.released.interface import command_complaints, commands, complaints, hidden_aliases, interface, lines_to_record, names_of
+from tests.released.interface import command_complaints, commands, complaints, interface
 from tests.released.modules import public_modules
 from tests.released.plugins import plugins
 from tests.released.routes import routes
@@ -26,15 +25,9 @@ each_release = pytest.mark.parametrize("release", releases.RELEASES, ids=lambda 
 StartDev = Callable[..., Dev]
 
 
-@functools.cache
-def current_names() -> list[str]:
-    return interface(public_modules())
-
-
 def unpack(release: Path, directory: Path) -> Path:
     with tarfile.open(release / releases.STORED) as archive:
-        filtered = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # tarfile has filters from Python 3.11.4 on
-        archive.extractall(directory, **filtered)
+        archive.extractall(directory, filter="data")
     return directory
 
 
@@ -89,39 +82,23 @@ def test_access_tokens_of_a_release_keep_their_rights(release: Path, count: int,
         assert {name: allowed_actions(nodes.url(token=token)) for name, token in tokens.items()} == RIGHTS
 
 
-@each_release
-def test_released_python_names_still_exist(release: Path) -> None:
-    assert complaints(releases.lines(release, releases.NAMES), current_names()) == []
+def test_python_names_of_the_last_release_still_exist() -> None:
+    """`interface` also fails if `inspect.signature` cannot evaluate an annotation of a public name."""
+    assert complaints(releases.lines(releases.LAST, releases.NAMES), interface(public_modules())) == []
 
 
-def test_hidden_aliases_exist_only_for_released_names() -> None:
-    """The reference has no aliases, and a new name is public only if the reference or the manual has it."""
-    aliases = hidden_aliases(public_modules())
-    assert "coord_celery.SingletonTask.own_run" in aliases
-    assert aliases - names_of(releases.all_lines(releases.NAMES)) == set()
+def test_commands_and_options_of_the_last_release_still_exist() -> None:
+    assert command_complaints(releases.lines(releases.LAST, releases.COMMANDS), commands()) == []
 
 
-def test_type_behind_a_hidden_alias_is_recorded_only_as_far_as_it_was_released() -> None:
-    recorded = names_of(lines_to_record(["coord_celery"], released=["RunState.lock_path"]))
-    assert "coord_celery.SingletonTask.own_run" in recorded
-    assert [name for name in recorded if name.startswith(("RunState.", "Outcome.", "Need."))] == ["RunState.lock_path"]
+def test_http_routes_of_the_last_release_still_exist() -> None:
+    assert command_complaints(releases.lines(releases.LAST, releases.ROUTES), routes()) == []
 
 
-@each_release
-def test_released_commands_and_options_still_exist(release: Path) -> None:
-    assert command_complaints(releases.lines(release, releases.COMMANDS), commands()) == []
-
-
-@pytest.mark.parametrize("release", releases.having(releases.ROUTES), ids=lambda release: release.name)
-def test_released_http_routes_still_exist(release: Path) -> None:
-    assert command_complaints(releases.lines(release, releases.ROUTES), routes()) == []
-
-
-@pytest.mark.parametrize("release", releases.having(releases.PLUGINS), ids=lambda release: release.name)
-def test_released_plugins_and_their_settings_still_exist(release: Path) -> None:
-    assert command_complaints(releases.lines(release, releases.PLUGINS), plugins()) == []
+def test_plugins_and_settings_of_the_last_release_still_exist() -> None:
+    assert command_complaints(releases.lines(releases.LAST, releases.PLUGINS), plugins()) == []
 
 
 @each_release
-def test_record_of_each_release_is_complete(release: Path) -> None:
-    assert {part for part in releases.PARTS if not (release / part).exists()} == releases.LACKING.get(release.name, set())
+def test_stored_data_of_each_release_is_complete(release: Path) -> None:
+    assert {part for part in releases.DATA_PARTS if not (release / part).exists()} == releases.LACKING.get(release.name, set())
