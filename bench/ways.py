@@ -66,13 +66,9 @@ class Trace:
                 thread = name
                 print(f"\non {name}:")
             code = frame.f_code
-            print(f"{'  ' * depth + _function_name(frame):70} {Path(code.co_filename).relative_to(_ROOT)}:{code.co_firstlineno}")
+            print(f"{'  ' * depth + code.co_qualname:70} {Path(code.co_filename).relative_to(_ROOT)}:{code.co_firstlineno}")
         codes = {frame.f_code for _, _, frame in self.calls}
         print(f"\n{len(self.calls)} calls to {len(codes)} functions in {len({code.co_filename for code in codes})} files")
-
-
-def _function_name(frame: FrameType) -> str:
-    return str(getattr(frame.f_code, "co_qualname", frame.f_code.co_name))  # from Python 3.11 on
 
 
 def lock(trace: Trace) -> None:

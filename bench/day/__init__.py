@@ -1,6 +1,6 @@
 """An ordinary day of a healthy Celery application, set up as in production: `python -m bench.day`.
 
-These modules run with the measured release, and use only what 0.4.0 has:
+These modules run with the measured release, and use only what the last release has:
 
 - `app`: the tasks.
 - `plan`: which calls the day has, and when.

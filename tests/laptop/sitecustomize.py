@@ -37,9 +37,8 @@ for module, names in MISSING.items():
         if hasattr(module, name):
             delattr(module, name)
 
-# From Python 3.13 on, `os` defines this function when it is imported.  Where `sched_getaffinity` is missing, it is `cpu_count`.
-if hasattr(os, "process_cpu_count"):
-    os.process_cpu_count = os.cpu_count
+# `os` defines this function when it is imported.  Where `sched_getaffinity` is missing, it is `cpu_count`.
+os.process_cpu_count = os.cpu_count
 
 # Here, Python finds its own files by the name of the system.
 os.environ["_PYTHON_SYSCONFIGDATA_NAME"] = sysconfig._get_sysconfigdata_name()
