@@ -154,7 +154,7 @@ class ServerConfig:
     #: `join`.  The setting is ignored once the node is a member.
     replace: bool = option(parse_switch, False)
     #: During an upgrade: the newest state machine version that this node reports as supported.  The cluster stays at this version,
-    #: so that the older release can still be started again.  0: report what the release supports.
+    #: so that the previous release can still be started again.  At least 6, or 0: report what the release supports.
     hold_version: int = option(parse_number, 0)
     #: The access token, a secret that clients and nodes share.  Prefer `token_file`.
     token: str = option(parse_text, "", repr=False)
@@ -208,7 +208,7 @@ class ServerConfig:
 
     @property
     def nodes_need_names(self) -> bool:
-        """Whether the certificate of a node must name it.  Without `access_file`, those of release 0.1.0 are accepted, too.
+        """Whether the certificate of a node must name it.  Without `access_file`, stored ones without a name are accepted, too.
 
         With an engine, the database says which node is the owner.  Its nodes may have one certificate, and names that change.
         """

@@ -10,7 +10,7 @@ from coord_core.errors import InvalidConfig
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
 from coord_core.protocol.members import START_EMPTY
-from coord_core.protocol.messages import CLIENT_FRAME_BYTES_MAX
+from coord_core.protocol.messages import CLIENT_FRAME_BYTES_MAX, MACHINE_VERSION_MIN
 
 if TYPE_CHECKING:
     from coord_core.config.model import ServerConfig
@@ -210,8 +210,11 @@ def _number_errors(config: ServerConfig) -> Iterator[str]:
                 yield f"raft.{name.removesuffix('_ms')} ({getattr(raft, name)}ms) is not a multiple of raft.tick ({raft.tick_ms}ms)"
     if raft.election_timeout_ms < 3 * raft.heartbeat_ms:
         yield f"raft.election_timeout ({raft.election_timeout_ms}ms) is below 3 x raft.heartbeat ({raft.heartbeat_ms}ms)"
-    if config.hold_version < 0:
-        yield "hold_version must be 0 (off) or a machine version, as in the output of `coord -o json status`"
+    if config.hold_version and config.hold_version < MACHINE_VERSION_MIN:
+        yield (
+            f"hold_version is {config.hold_version}, but must be at least {MACHINE_VERSION_MIN}: remove it.  If other nodes still "
+            "run a release before 0.9.0, upgrade all nodes to 0.9.0 first"
+        )
     if limits.requests_in_flight_max < 4 * WINDOW_REQUESTS_MAX:
         yield f"limits.requests_in_flight_max must be at least {4 * WINDOW_REQUESTS_MAX}"
     if limits.client_frame_bytes_max < CLIENT_FRAME_BYTES_MAX // 2:

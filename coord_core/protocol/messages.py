@@ -24,6 +24,10 @@ MAGIC = b"coord\x00\x00\x01"
 PROTOCOL_VERSION_MIN = 1
 PROTOCOL_VERSION_MAX = 1
 
+#: The machine version of release 0.9.0, the oldest release that can run in one cluster with this one.  Stored data may have any
+#: lower version.
+MACHINE_VERSION_MIN = 6
+
 CLIENT_FRAME_BYTES_MAX = 1024 * 1024
 PEER_FRAME_BYTES_MAX = 16 * 1024 * 1024
 
@@ -57,10 +61,10 @@ class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):
     replaces: bool = False
     #: The newest state machine version that the node advertises: that of its release, or a lower one (`hold_version`).
     machine_version: int = 1
-    #: The newest version that the node's release supports.  0: an older release, which reports only `machine_version`.
+    #: The newest version that the node's release supports.  The handshake refuses one below `MACHINE_VERSION_MIN`.
     known_version: int = 0
     #: A random id that is chosen when the node starts.  It tells apart two processes that run on copies of the same data directory,
-    #: and so have the same `incarnation`.  It is empty if the node runs an earlier release.
+    #: and so have the same `incarnation`.  Empty: the node is on a shared storage, and has no data directory.
     process_id: str = ""
 
     def as_member(self, node_id: NodeId) -> Member:
@@ -103,13 +107,11 @@ class Welcome(_Message, frozen=True, tag=2):
     members: tuple[Member, ...]
     #: The client address of the leader.  Empty: this node knows no leader.
     leader: str
-    #: The version of the state machine.  0: the node runs the first release, which doesn't report the version, and ignores unknown
-    #: fields of requests.
+    #: The version of the state machine.  A standby reports 1, and a node that belongs to no cluster yet 0.
     machine_version: int = 0
     #: Why nobody can get a lock now, as far as this node knows.  Empty: it knows no reason.
     stopped_by: str = ""
-    #: The newest state machine version that the node's release supports.  0: the node runs an earlier release, which supports at
-    #: most version 3.
+    #: The newest state machine version that the node's release supports.  0: the node is a standby, or belongs to no cluster yet.
     known_version: int = 0
     #: A random id of the node's process: see `PeerIdentity.process_id`.
     process_id: str = ""
@@ -137,7 +139,6 @@ class Submit(_Message, frozen=True, tag=10):
     #: The caller does not wait for the answer, so the leader may write the command to the log together with the next one.
     can_wait: bool = False
     #: The subscriptions and remote calls that are blocked until the response arrives, so that the leader can detect deadlocks.
-    #: Nodes of earlier releases ignore it.
     within: tuple[int, ...] = ()
 
 
@@ -147,8 +148,7 @@ class SubmitCommand(Submit, frozen=True, tag=10):
     command: Command  # type: ignore[assignment]
 
 
-#: The special `generation` in keep-alives of a process that shares a session opened by another process.  Needs nodes that support
-#: state machine version 4.
+#: The special `generation` in keep-alives of a process that shares a session opened by another process.
 ATTACHED = 0
 
 
@@ -168,8 +168,7 @@ class KeepAlive(_Message, frozen=True, tag=11):
     session: SessionId
     #: The session's generation.  The special value ATTACHED renews nothing, because another process keeps the session alive.
     generation: int
-    #: The id of the sending process within its session.  0: a client of an earlier release, which doesn't support revocation
-    #: notices.
+    #: The id of the sending process within its session.  The answer has the revocations of this process.
     attachment: AttachmentId = AttachmentId(0)
     #: The sender has processed its notices about lost locks and leaderships up to this log index.
     acknowledged: LogIndex = LogIndex(0)
@@ -186,9 +185,9 @@ class GetStatus(_Message, frozen=True, tag=13):
     """The status of this node and its view of the cluster.  Every node answers at once, leader or not."""
 
     seq: int
-    #: Also return the samples of this many past milliseconds.  An older release returns none.
+    #: Also return the samples of this many past milliseconds.
     samples_ms: int = 0
-    #: Also list the access tokens, from this name on.  An older release lists none.
+    #: Also list the access tokens, from this name on.
     access_from: str | None = None
 
 
@@ -212,8 +211,7 @@ class Follow(_Message, frozen=True, tag=15):
     after: LogIndex
     #: The last revision that the subscriber has acknowledged.
     acknowledged: LogIndex
-    #: For a group member or an election candidate: push only the changes that concern it.  Nodes of earlier releases push
-    #: everything.
+    #: For a group member or an election candidate: push only the changes that concern it.
     only_own: bool = False
 
 
@@ -363,22 +361,21 @@ class NodeStatus(_Message, frozen=True, tag=24):
     #: The names of members whose disks don't answer.  A follower lists only itself.  A leader also lists the members that have
     #: reported a hung disk to it.
     hung_disks: tuple[str, ...] = ()
-    #: The version of the state machine, and the newest version that the node's release supports.  0: the node runs an earlier
-    #: release, which doesn't report them.
+    #: The version of the state machine, and the newest version that the node's release supports.  A standby reports 0 as the first.
     machine_version: int = 0
     known_version: int = 0
     #: Set if the node's state differed from the majority's: how the node is replacing it.  Empty: the state is valid.
     healing: str = ""
     #: How often this node has replaced its diverged state since the process started.
     states_replaced: int = 0
-    #: The short hash of the node's access file.  "none": it has none.  Empty: an older release, which doesn't report it.
+    #: The short hash of the node's access file.  "none": it has none.
     access_file: str = ""
-    #: The node's clock, in Unix time.  -1: an older release, which doesn't report it.
+    #: The node's clock, in Unix time.
     clock_ms: int = -1
     #: Maps the name of each member in `unreached` to how long it has been unreachable, which is at most this node's uptime.
     unreached_ms: dict[str, int] = {}
-    #: The name, role and namespaces of the client's access token.  No namespaces: the token is valid in all.  An empty name: the
-    #: node runs an earlier release.
+    #: The name, role and namespaces of the client's access token.  No namespaces: the token is valid in all.  All are empty in a
+    #: status that no client has requested.
     token_name: str = ""
     token_role: str = ""
     token_namespaces: tuple[str, ...] = ()
@@ -386,7 +383,7 @@ class NodeStatus(_Message, frozen=True, tag=24):
     #: Empty: each node stores the log on its own disk.
     engine: str = ""
     epoch: int = 0
-    #: The node's limit of client connections.  0: an older release, which doesn't report it.
+    #: The node's limit of client connections.
     connections_max: int = 0
     #: The names of members with little disk space.  A follower lists only itself.  A leader also lists the members that have
     #: reported low space to it.
@@ -409,7 +406,7 @@ class NodeStatus(_Message, frozen=True, tag=24):
     #: A random id of the node's process: see `PeerIdentity.process_id`.
     process_id: str = ""
     #: The client address that this process advertises.  It can differ from the address in `members`, which comes from the log.
-    #: Empty: the node runs an earlier release.
+    #: Empty: the node is a standby.
     client_address: str = ""
     #: By member name: the address of a second process that runs on a copy of that member's data, and has connected to this node
     #: recently.
@@ -418,14 +415,13 @@ class NodeStatus(_Message, frozen=True, tag=24):
     expired_sessions: tuple[ExpiredSession, ...] = ()
     #: The wrong settings that this node has found in the shared database.
     database_problems: tuple[DatabaseProblem, ...] = ()
-    #: From a leader: the names of the other members that have answered it lately, or that stand by.  None: the node does not lead,
-    #: or runs an earlier release.
+    #: From a leader: the names of the other members that have answered it lately, or that stand by.  None: the node does not lead.
     heard: tuple[str, ...] | None = None
     #: From a standby: why its credentials keep it from taking over, and what to do.  Empty: they fit.
     misfit: str = ""
     # The access tokens, if `coord access` has requested them and has full rights.  They are no part of the public interface.
     _access: AccessPage | None = None
-    # None: no access token expires soon, or the node runs an earlier release.
+    # None: no access token expires soon.
     _expiring_tokens: ExpiringTokens | None = None
     #: Whether the node's disk is low or full, or will be low soon.
     disk_runs_low: bool = False

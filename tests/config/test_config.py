@@ -237,6 +237,27 @@ def test_conflicting_settings_are_reported(flags: dict[str, object], expected: s
     assert any(expected in fault for fault in faults_of(**flags)), faults_of(**flags)
 
 
+def load_with_hold_version(source: str, version: int, directory: Path) -> ServerConfig:
+    in_file = f"hold_version = {version}" if source == "file" else ""
+    return load_config(
+        write(directory / "coord.toml", f'name = "n1"\ndata_dir = "data"\n{in_file}'),
+        environ={"COORD_HOLD_VERSION": str(version)} if source == "environment" else {},
+        flags={"hold_version": str(version)} if source == "flag" else {},
+    )
+
+
+@pytest.mark.parametrize("source", ["file", "environment", "flag"])
+@pytest.mark.parametrize("version", [1, 5])
+def test_hold_version_below_6_is_refused(source: str, version: int, tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfig, match=rf"hold_version is {version}, but must be at least 6: remove it\..*to 0\.9\.0 first"):
+        load_with_hold_version(source, version, tmp_path)
+
+
+@pytest.mark.parametrize("version", [0, 6, 7])
+def test_hold_version_of_0_or_from_6_on_is_accepted(version: int, tmp_path: Path) -> None:
+    assert load_with_hold_version("file", version, tmp_path).hold_version == version
+
+
 def test_unreadable_config_file_is_an_error(tmp_path: Path) -> None:
     """The error has the path, whether the file is missing or is not TOML."""
     with pytest.raises(InvalidConfig, match=r"absent\.toml cannot be read"):

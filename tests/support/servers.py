@@ -151,6 +151,13 @@ def call(session: SessionOpened, number: int, operation: Operation) -> Call:
     return Call(session.session, session.attachment, RequestNumber(number), RequestNumber(0), (), operation)
 
 
+class _AnyHoldVersion(ServerConfig):
+    """Accepts a `hold_version` that users may not set, so that a test can keep a node at the machine version of old stored data."""
+
+    def validate(self) -> None:
+        ServerConfig.validate(replace(self, hold_version=0))
+
+
 class Nodes:
     """Servers in this event loop, each with a directory of its own, or all on one engine.
 
@@ -169,11 +176,12 @@ class Nodes:
     def config(self, name: str, **fields: Any) -> ServerConfig:
         address = self._addresses.get(name, "127.0.0.1:0")
         fields.setdefault("limits", LimitsConfig(handshake_timeout_ms=60_000))
+        kind = _AnyHoldVersion if fields.get("hold_version") else ServerConfig
         if self._engine:
             # These nodes find each other in the database.
             fields = {key: value for key, value in fields.items() if key not in ("init", "founders", "join")}
-            return replace(ServerConfig(name=name, engine=self._engine, listen=address), **fields)
-        return replace(ServerConfig(name=name, data_dir=self._root / name, listen=address), **fields)
+            return replace(kind(name=name, engine=self._engine, listen=address), **fields)
+        return replace(kind(name=name, data_dir=self._root / name, listen=address), **fields)
 
     async def start(self, name: str, *, open_storage: Callable[[Path], Any] | None = SqliteStorage, **fields: Any) -> Server:
         if name not in self._addresses and "listen" not in fields:

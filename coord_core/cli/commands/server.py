@@ -37,7 +37,7 @@ KEYS: Mapping[str, str] = {
     "join": "host:port of nodes of the cluster to join, with commas.  For a new cluster: of the node with --init, or of all.",
     "replace": "Replace the node with this name, whose data is lost.  Needs --join and an empty directory.",
     "replace_credentials": "On a database whose cluster has another secret: use this node's.  The refusal names the number.",
-    "hold_version": "During an upgrade: keep the cluster at this machine version, so that you can go back to the old release.",
+    "hold_version": "During an upgrade: keep the cluster at this machine version (6 or more), so that you can go back.",
     "token_file": "File with the cluster's access token.  [env: COORD_TOKEN_FILE]",
     "access_file": "File with tokens for clients, each with a role and namespaces.  [default: the cluster's token is for all]",
     "audit_topic": "Also publish the audit log to this topic, such as /audit.  [default: none]",
