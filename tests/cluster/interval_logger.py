@@ -1,7 +1,7 @@
 """`python interval_logger.py URL NAME LOG`: clients that hold resources and log when they do, and operators that revoke them.
 
-It runs with any release from 0.3.0 on, so it uses only public names of that release and imports no other test code.  It ends when
-its standard input closes.  Each line of LOG is an event for `beliefs.read_beliefs`.
+It also runs with the previous release, so it uses only public names and imports no other test code.  It ends when its standard
+input closes.  Each line of LOG is an event for `held_intervals.read_beliefs`.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ from coord_core import Client, CoordError, Detached
 
 #: The TTL of the sessions that operators interfere with.  The others have the long TTL of the URL.
 TTL_S = 2
-_POLL_INTERVAL_S, _CHECK_INTERVAL_S = 0.01, 0.5
+_POLL_INTERVAL_S = 0.01
 
 URL, NAME, LOG = sys.argv[1:]
 _SHORT_URL = URL.replace("ttl=60s", f"ttl={TTL_S}s")
@@ -33,11 +33,11 @@ def log_event(event: str, path: str, token: int, at: float) -> None:
         log.write(json.dumps({"event": event, "who": NAME, "path": path, "token": token, "at": at}) + "\n")
 
 
-def log_while_held(path: str, token: int, is_believed: Callable[[], bool], check: Callable[[], None] = lambda: None) -> None:
+def log_while_held(path: str, token: int, is_believed: Callable[[], bool]) -> None:
     """Block until the client is no longer the holder.  The logged times lie within that period, even if this thread is paused."""
     if not is_believed():
         return
-    last = checked = time.monotonic()
+    last = time.monotonic()
     if not is_believed():
         return
     log_event("start", path, token, last)
@@ -47,9 +47,6 @@ def log_while_held(path: str, token: int, is_believed: Callable[[], bool], check
             if not is_believed():
                 return
             last = now
-            if now > checked + _CHECK_INTERVAL_S:
-                checked = now
-                check()
             time.sleep(_POLL_INTERVAL_S)
     finally:
         log_event("end", path, token, last)
@@ -58,8 +55,7 @@ def log_while_held(path: str, token: int, is_believed: Callable[[], bool], check
 def hold(client: Client, path: str) -> None:
     grant = client.lock(path).acquire()
     assert grant is not None
-    # A client of 0.3.0 notices a broken lock only if it checks.
-    log_while_held(path, grant.token, grant.is_held_locally, grant.check if path == "/broken" else lambda: None)
+    log_while_held(path, grant.token, grant.is_held_locally)
 
 
 def lead(client: Client, path: str) -> None:

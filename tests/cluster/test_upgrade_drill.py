@@ -1,4 +1,4 @@
-"""An upgrade from an older machine version, node by node and of the console, while operators transfer, kill and break.
+"""An upgrade from the previous release, node by node and of the console, while operators transfer, kill and break.
 
 Clients of both releases and programs that use HTTP compete for four resources, and operators of both releases keep revoking them.
 The clients also hold resources that no operator touches.
@@ -19,7 +19,7 @@ from coord_core.machine import VERSION_MAX
 from coord_core.server.ports import reserve
 from tests.cluster.held_intervals import Belief, HttpHolder, conflicts, read_beliefs
 from tests.support.cluster.nodes import TIMEOUT_S, Nodes
-from tests.support.cluster.releases import OLDER_MACHINE_COMMIT, OLDER_MACHINE_VERSION, ROOT, Release, released
+from tests.support.cluster.releases import PREVIOUS_RELEASE_COMMIT, ROOT, Release, released
 from tests.support.waiting import until
 
 NEW = Release(ROOT)
@@ -105,6 +105,10 @@ class Drill:
         return {one and one.machine_version for one in self._nodes.status().values()}
 
 
+def machine_version_of(release: Release) -> int:
+    return int(subprocess.check_output(release.python("-c", "from coord_core.machine import VERSION_MAX; print(VERSION_MAX)")))
+
+
 @contextmanager
 def running(old: Release, directory: Path) -> Iterator[tuple[Nodes, Drill]]:
     # The nodes and consoles end first, so that no request over HTTP keeps waiting.
@@ -118,12 +122,12 @@ def running(old: Release, directory: Path) -> Iterator[tuple[Nodes, Drill]]:
 @pytest.mark.parametrize("console", ["first", "last"])
 def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path, console: str) -> None:
     """`console`: whether the console is upgraded before the nodes, or after them."""
-    old = released(OLDER_MACHINE_COMMIT, tmp_path / "old", "integrations/celery")  # the console loads this plugin
+    old = released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old", "integrations/celery")  # the console loads this plugin
+    old_version = machine_version_of(old)
     with running(old, tmp_path) as (nodes, drill):
         drill.start_believer("old", old)
         drill.start_believer("new", NEW)
         steady = drill.replace_console(old, "old")
-        old_console = drill.console
         for path, kind in HTTP_KINDS.items():
             drill.start_http(kind, path, 2)
         until(lambda: len(drill.undisturbed()) == 8, "the holders that nobody disturbs")
@@ -140,7 +144,7 @@ def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path
         drill.restart(second, NEW)
         drill.restart(last, old)
         drill.wait_for_a_round()
-        until(lambda: drill.versions() == {OLDER_MACHINE_VERSION}, "the old version of the machine")
+        until(lambda: drill.versions() == {old_version}, "the old version of the machine")
 
         drill.restart(last, NEW)
         until(lambda: drill.versions() == {VERSION_MAX}, "the new version of the machine")
@@ -166,21 +170,20 @@ def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path
         until(lambda: all(each.end < math.inf for each in drill.beliefs() if each.path in CONTESTED and each.start < now))
         ended = [belief for belief in drill.beliefs() if belief.start < now]
         assert [*conflicts(ended, broken="/broken")] == []
-        # A console of the old release answers 500 to requests that are still open when it stops.
-        unexpected = [each for holder in drill.http for each in holder.unexpected_responses]
-        assert [each for each in unexpected if each[:2] != (old_console, 500)] == []
+        assert [each for holder in drill.http for each in holder.unexpected_responses] == []
 
 
 @pytest.mark.slow
 def test_old_release_restores_the_snapshots_that_a_new_node_writes_before_the_version_is_raised(tmp_path: Path) -> None:
     """One old node gets a snapshot from a new leader, and another one finds it on its disk after a downgrade."""
-    old = released(OLDER_MACHINE_COMMIT, tmp_path / "old")
+    old = released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old")
+    old_version = machine_version_of(old)
     flags = ("--snapshots.entries", "50", "--snapshots.trailing-entries", "5")
     with ExitStack() as stack, Nodes(3, tmp_path, flags=flags, network="proxy") as nodes:
         nodes.commands = {"n3": old.node()}
         nodes.start_all()
         drill = Drill(nodes, stack)
-        until(lambda: drill.versions() == {OLDER_MACHINE_VERSION}, "the old version of the machine")
+        until(lambda: drill.versions() == {old_version}, "the old version of the machine")
         nodes.stop("n3")
         taker = stack.enter_context(Client(nodes.url(), detached=Detached("/job")))
         grant = taker.lock("/handed-off").acquire()

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from coord_core.cli.exits import Exit
+from coord_core.machine import VERSION_MAX
 from tests.released import releases
 from tests.released.access_tokens import CLUSTER_TOKEN, RIGHTS, allowed_actions
 from tests.released.contents import found, resumed
@@ -20,6 +21,7 @@ from tests.released.waiting_tasks import KINDS, Shop
 from tests.support import tiers
 from tests.support.cluster.nodes import Nodes
 from tests.support.dev_cluster import Dev, coord
+from tests.support.waiting import until
 
 each_release = pytest.mark.parametrize("release", releases.RELEASES, ids=lambda release: release.name)
 StartDev = Callable[..., Dev]
@@ -39,6 +41,13 @@ def recover(release: Path, directory: Path) -> Path:
     return directory / "new"
 
 
+def wait_for_newest_machine_version(dev: Dev) -> None:
+    def version() -> int:
+        return json.loads(coord("--url", dev.url, "-o", "json", "status").stdout)["machine_version"]
+
+    until(lambda: version() == VERSION_MAX, "the newest machine version")
+
+
 @pytest.mark.parametrize(
     "release",
     [pytest.param(releases.RELEASES[0], marks=pytest.mark.smoke), *map(tiers.more, releases.RELEASES[1:])],
@@ -50,6 +59,7 @@ def test_released_data_directories_open_in_current_nodes(release: Path, tmp_path
     dev = start_dev("--data", str(unpack(release, tmp_path)), "--nodes", "3")
     assert found(dev.url) == was
     assert [what for what, is_so in resumed(dev.url, was).items() if not is_so] == []
+    wait_for_newest_machine_version(dev)
 
 
 @pytest.mark.more
@@ -57,6 +67,7 @@ def test_released_data_directories_open_in_current_nodes(release: Path, tmp_path
 def test_released_backup_is_recovered_into_a_new_cluster(release: Path, tmp_path: Path, start_dev: StartDev) -> None:
     dev = start_dev("--data", str(recover(release, tmp_path)), "--nodes", "1")
     assert found(dev.url) == json.loads((release / releases.FOUND).read_text())
+    wait_for_newest_machine_version(dev)
 
 
 @pytest.mark.more

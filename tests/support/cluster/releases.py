@@ -25,9 +25,6 @@ NEXT_VERSION = VERSION_MAX + 1
 
 #: The previous release, 0.9.0.  Its Celery workers run beside today's.
 PREVIOUS_RELEASE_COMMIT = "d8036fee"
-#: The last release with an older machine version, 0.5.0.  The nodes' upgrade drill needs it to check when the version rises.
-OLDER_MACHINE_COMMIT = "3e549549"
-OLDER_MACHINE_VERSION = 5
 
 #: Each edit has a file, a text that occurs once in it, and the replacement.
 _EDITS = (
