@@ -385,10 +385,7 @@ DIVERGED = "this node's state diverged"
 #: Replaces DIVERGED if the node's log must be replaced too, because a majority has lost some of its committed entries.
 LOG_DIVERGED = f"{DIVERGED}, and its log"
 #: Appended to the reason that is stored in the data directory of a diverged node.
-HEALS_WHEN_STARTED = (
-    " Start the node again on this directory: it takes over the state of the majority. Release 0.1.0 cannot do that: with it, move"
-    f" the directory away and {START_ANEW}."
-)
+HEALS_WHEN_STARTED = " Start the node again on this directory: it takes over the state of the majority."
 
 
 class StateDiverged(NodeSuspect):

@@ -1,7 +1,6 @@
 """Approvals of new nodes: `coord members add` writes them, and the leader reads them when a node asks to join.
 
-An approval is a value with a TTL.  So it is replicated, it ends by itself, and nodes of release 0.1.0 can store it, too.  Values
-cannot be listed, so there is a fixed number of paths for them.
+An approval is a value with a TTL.  So it is replicated, and it ends by itself.  There is a fixed number of paths for approvals.
 
 An approval allows one admission.  A member's id is the index of the entry that added it, and a value's version is the index of the
 entry that wrote it.  So an approval is used up if the member with its name has a greater id than its version.

@@ -1,7 +1,7 @@
 """Which node or client a certificate names.
 
-The name is a URI in the certificate's SAN (subjectAltName): `urn:coord:node:n1` or `urn:coord:client:shop-worker`.  Certificates of
-release 0.1.0 have neither.
+The name is a URI in the certificate's SAN (subjectAltName): `urn:coord:node:n1` or `urn:coord:client:shop-worker`.  Stored
+certificates that release 0.1.0 made have neither.
 """
 
 from collections.abc import Mapping
@@ -26,8 +26,8 @@ class CertificateNames:
     def mismatch_for(self, node: str, *, must_name: bool) -> str:
         """Return why the certificate is not one for this node, and what to do; empty if it is.
 
-        `must_name`: it must name the node.  Otherwise only those of clients are refused.  In release 0.1.0, `coord tls node NAME`
-        used NAME only for the file, so people may have given another name than the node's.
+        `must_name`: it must name the node.  Otherwise only those of clients are refused.  A stored certificate may have another
+        name than the node's, because `coord tls node NAME` of release 0.1.0 used NAME only for the file.
         """
         if self.clients:
             return f"it is for the client {self.clients[0]!r}, not for a node: make one with `coord tls node {node}`"

@@ -45,7 +45,7 @@ class CommandRunner(click.Command):
             command = args[place + 1 + len(missing) :]
             if not command or shutil.which(command[0]) is None:
                 raise click.UsageError(f"{missing[0]} is missing before `--`: {args[place + 1]!r} is a program", ctx)
-            # Only warn: for compatibility with the first release, a name after `--` is accepted even if a program has that name.
+            # Only warn: a name may come after `--`, and a program may have the same name.
             settings_of(ctx).note(f"coord: {missing[0]} is {args[place + 1]!r}, because it is missing before `--`")
         if words <= len(arguments):
             # Required arguments, such as the lock name, may also come after `--`, before the command.

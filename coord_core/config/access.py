@@ -31,8 +31,7 @@ from coord_core.config.text_files import Unreadable, read_text
 from coord_core.errors import InvalidConfig
 from coord_core.protocol.access import AccessEntry
 
-#: The marker on the last line of a complete access file.  It is a TOML comment, because nodes of older releases refuse unknown
-#: keys.
+#: The marker on the last line of a complete access file.  It is a TOML comment.
 END: Final = "# end"
 #: The keys of one entry in the access file.
 KEYS: Final = ("role", "namespaces", "hashes", "expires")

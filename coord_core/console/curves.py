@@ -18,8 +18,6 @@ HOURS = 3
 #: Two samples that are further apart than this are drawn with a gap.  Nodes take one every 15 s.
 _GAP_MS = 40_000
 _BUCKET_MS = 15_000
-#: A node that has run for this long has metric samples, unless its release records none.
-_FIRST_SAMPLES_MS = 60_000
 #: The size of a chart, in SVG units.
 WIDTH, HEIGHT = 600, 100
 
@@ -77,11 +75,6 @@ def without_listed_expiries(report: ClusterReport) -> ClusterReport:
         return replace(status, samples=tuple(samples))
 
     return ClusterReport(tuple(NodeReport(status.node, reduced(status), None) for status in report.answered))
-
-
-def without_samples(report: ClusterReport) -> Sequence[str]:
-    """Return the names of the nodes whose release keeps no samples."""
-    return [status.node for status in report.answered if not status.samples and status.uptime_ms >= _FIRST_SAMPLES_MS]
 
 
 def curves(samples: Sequence[Sample]) -> Sequence[Curve]:

@@ -63,10 +63,10 @@ _REFRESH_HEADER = "x-refresh"
 class Rights:
     """The permissions of the visitor's access token, for display.  The cluster checks each request itself."""
 
-    #: The access token's name.  Empty: the cluster needs none, or a node of an older release has not reported it.
-    name: str = ""
-    role: Role = Role.ADMIN
-    namespaces: tuple[str, ...] = ()
+    #: The access token's name.
+    name: str
+    role: Role
+    namespaces: tuple[str, ...]
 
     def may(self, role: Role, path: str = "") -> bool:
         """Return whether the token has a role for a path, with its namespace; without a path, in any namespace."""
@@ -228,9 +228,7 @@ async def _fetch_health(client: AsyncClient) -> Health:
 
 
 def _rights_from_report(report: ClusterReport) -> Rights:
-    reported = next((status for status in report.answered if status.token_role), None)
-    if reported is None:
-        return Rights()
+    reported = report.answered[0]
     role = Role.__members__.get(reported.token_role.upper(), Role.ADMIN)
     return Rights(reported.token_name, role, reported.token_namespaces)
 

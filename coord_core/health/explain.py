@@ -234,7 +234,7 @@ def what_frees(state: Any, lease_left_ms: int | None) -> str:
     if kind == "lock" and state.holder is None:
         return "It opens by itself when this time is over, or at once if you open it."
     what = "A permit is free" if kind == "semaphore" else "It is free"
-    whose = "a holder releases one" if kind == "semaphore" else "its holder releases it"
+    whose = "a holder has released one" if kind == "semaphore" else "its holder has released it"
     if lease_left_ms is None:
         return f"{what} when {whose}."
     left = show_duration(max(0, lease_left_ms) / 1000)

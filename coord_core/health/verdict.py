@@ -218,8 +218,6 @@ class _ClusterSummary:
         missing = self.down.keys() - self.vouched_for
         if self.leader is None and self.vouched_for:
             return False
-        if self.leader is not None and self.leader.heard is None:  # an earlier release
-            missing &= self.leader.unreached.keys()
         return len({*self.report.voters} - missing) < self.majority
 
     @cached_property
@@ -457,8 +455,7 @@ def _check_access_files(facts: _ClusterSummary) -> Iterator[Finding]:
     """Yield a warning if the nodes have different access files: a token that was revoked on one node may work on another."""
     using: dict[str, list[str]] = {}
     for status in facts.answered:
-        if status.access_file:
-            using.setdefault(status.access_file, []).append(status.node)
+        using.setdefault(status.access_file, []).append(status.node)
     without = using.pop("none", [])
     for name in without if using else ():
         yield Finding(
@@ -741,7 +738,7 @@ def _token_advice(token: TokenExpiry, now_ms: int) -> str:
 
 def _check_clocks(facts: _ClusterSummary) -> Iterator[Finding]:
     """Yield a warning if the nodes' clocks differ widely."""
-    clocks = sorted((status.clock_ms, status.node) for status in facts.answered if status.clock_ms >= 0)
+    clocks = sorted((status.clock_ms, status.node) for status in facts.answered)
     if clocks and (ms := clocks[-1][0] - clocks[0][0]) > CLOCKS_MS_MAX:
         what = (
             f"the clock of {clocks[-1][1]} is {show_duration(ms // 1000)} ahead of that of {clocks[0][1]}, so access tokens and "
@@ -771,8 +768,6 @@ def _check_connections(facts: _ClusterSummary) -> Iterator[Finding]:
     to_do = "Close some clients, or raise limits.client_connections_max"
     for status in facts.answered:
         count, most = status.connections, status.connections_max
-        if not most:  # an earlier release
-            continue
         is_full = count - facts.asking_connections >= most
         if is_full and status is facts.leader:
             what = f"it has its maximum of {most} client connections, so new programs get no session"

@@ -87,7 +87,7 @@ Other limits refuse no request, but drop or postpone something:
 - In a route's lane for rates, at most DELAYED_TURNS_MAX (48) turns are delayed, each for at most DELAYED_MS_MAX (15,000) ms.
 - After LOCK_ORDER_WORK_MAX (400) units of work, the search for an earlier job of a lock ends, and the later job goes first.
 - A route with late turns gets the next one after at most ROUTE_PAUSE_MS_MAX (30,000) ms.
-- A query lists at most WAITERS_NAMED_MAX (1,000) waiters.  One page of a listing scans about NAMES_LISTED_MAX (20,000) names.
+- A query lists at most WAITERS_NAMED_MAX (1,000) waiters.  One page of a listing scans about IN_ORDER_MAX (5,000) names.
 
 `Failed("InvalidRequest")` refuses numbers from 2**53 on, and durations outside their range: a session's TTL (500 ms to a day), the
 time for which a detached session is held (up to a week) or a lock is closed (up to a day), timeouts and TTLs of values (up to ten

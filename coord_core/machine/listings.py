@@ -1,23 +1,21 @@
 """Lists locks and sessions in pages, so that no response is large and none takes long.
 
 One page scans a bounded number of names, and has the cursor of the next page.
-
-Clients of the first release get names shard by shard of the table of names, and others get them in order: `ListCursor`.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from heapq import merge
 from itertools import islice
 
 from coord_core.access import covering
 from coord_core.machine.base import failures
-from coord_core.machine.base.bounds import NAMES_LISTED_MAX
 from coord_core.machine.base.detached_state import DetachedState
 from coord_core.machine.base.names import Named, Names
 from coord_core.machine.base.resources import Lister, ResourceRegistry
 from coord_core.machine.base.sessions import Session, Sessions
 from coord_core.protocol.locks import (
+    BY_NAME,
     CONTENDED,
     LISTED_KINDS,
     ROWS_MAX,
@@ -32,7 +30,7 @@ from coord_core.protocol.locks import (
 )
 from coord_core.protocol.results import Failed
 
-#: Maximum number of names that one page of a sorted listing scans.  Each takes about a microsecond.
+#: Maximum number of names that one page of a listing scans.  Each takes about a microsecond.
 IN_ORDER_MAX = 5_000
 
 
@@ -40,13 +38,14 @@ def list_locks(names: Names, listed: Mapping[type[Named], Lister], query: LockLi
     unknown = sorted(set(query.kinds).difference(LISTED_KINDS))
     if unknown:
         return failures.invalid("kinds", f"{unknown[0][:40]!r} is not one of {', '.join(LISTED_KINDS)}")
-    if query.after.shard < 0:
-        return _list_by_name(names, listed, query)
-    return _list_by_shard(names, listed, query)
+    cursor = ListCursor(BY_NAME) if query.after == ListCursor() else query.after
+    if cursor.shard not in (BY_NAME, CONTENDED):
+        return failures.invalid("after", "is not the cursor of an earlier page; start the listing again")
+    return _list_page(names, listed, query, cursor)
 
 
-def _list_by_name(names: Names, listed: Mapping[type[Named], Lister], query: LockList) -> LockRows:
-    order, last = query.after.shard, query.after.after
+def _list_page(names: Names, listed: Mapping[type[Named], Lister], query: LockList, cursor: ListCursor) -> LockRows:
+    order, last = cursor.shard, cursor.after
     start = max(query.prefix, f"{last}\0")  # Appending a NUL character gives the smallest string that is greater than `last`.
     if order == CONTENDED:
         found = names.contended.since(start)
@@ -65,29 +64,6 @@ def _list_by_name(names: Names, listed: Mapping[type[Named], Lister], query: Loc
         resource = names.look_up(path)
         if resource is not None and resource.kind in query.kinds:
             rows.append(listed[type(resource)](path, resource))
-    return LockRows(tuple(rows), None)
-
-
-def _list_by_shard(names: Names, listed: Mapping[type[Named], Lister], query: LockList) -> LockRows:
-    shards, rows, looked_at = names.shards(), [], 0
-    is_visible = None if query.namespaces is None else covering(query.namespaces)
-    limit = max(1, min(query.rows_max, ROWS_MAX))
-    number, after = max(0, query.after.shard), query.after.after
-    listed = {kind: tell for kind, tell in listed.items() if kind.kind in query.kinds}
-    for shard in range(number, len(shards)):
-        found = shards[shard]
-        # Most names may be of other kinds, so they are left out before anything is sorted.
-        mine: Iterable[str] = [path for path, resource in found.items() if type(resource) in listed]
-        if is_visible is not None:
-            mine = filter(is_visible, mine)
-        for path in sorted(path for path in mine if path > after and path.startswith(query.prefix)):
-            rows.append(listed[type(found[path])](path, found[path]))
-            if len(rows) >= limit:
-                return LockRows(tuple(rows), ListCursor(shard, path))
-        after = ""
-        looked_at += len(found)
-        if looked_at >= NAMES_LISTED_MAX and shard + 1 < len(shards):
-            return LockRows(tuple(rows), ListCursor(shard + 1))
     return LockRows(tuple(rows), None)
 
 

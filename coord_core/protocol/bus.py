@@ -76,8 +76,7 @@ class Request(_Message, frozen=True, tag=3):
     address: str
     #: The message, wrapped in an array of length one.
     message: msgspec.Raw
-    #: What is blocked until the response arrives, to detect deadlocks: see `nested_calls.Activity`.  Earlier releases ignore both
-    #: fields.
+    #: What is blocked until the response arrives, to detect deadlocks: see `nested_calls.Activity`.
     blocked: tuple[tuple[str, int], ...] = ()
     handlers: tuple[int, ...] = ()
 

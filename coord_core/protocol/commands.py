@@ -14,8 +14,8 @@ SESSIONS_MAX = 100_000
 SESSION_TTL_MS_MIN = 500
 SESSION_TTL_MS_MAX = 24 * 3600 * 1000
 #: The longest lease that a client gets on a database that may lose acknowledged writes.  After a loss, the cluster waits for this
-#: time (`server.standby.renewal`).  Never raise this constant: the node that waits may run an earlier release, and would then wait
-#: for too short a time.
+#: time (`server.standby.renewal`).  Never raise this constant: the node that waits may run the previous release, and would then
+#: wait for too short a time.
 ASYNCHRONOUS_LEASE_MS_MAX = 15_000
 
 #: Maximum sizes for a detached session: its name, the instance id of an attempt, and the id of a process that takes it over.

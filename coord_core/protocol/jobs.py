@@ -59,7 +59,7 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     group: str = ""
     #: Park it even if it could start, and replace the message of a waiting job with this id.
     replace: bool = False
-    #: Its turn also ends when `AcquireFor` is granted with this `done`, as a client of an earlier release does it.
+    #: Its turn also ends when `AcquireFor` is granted with this `done`.  Stored logs and parked jobs rely on that.
     done: str = ""
     #: The name by which `Expire` finds it.  Several jobs can have the same.
     label: str = ""

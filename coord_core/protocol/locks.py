@@ -183,16 +183,15 @@ class LockState(AnswerStruct, frozen=True, tag=101):
     silent: bool = False
 
 
-#: Special values of `ListCursor.shard`.  Nodes of the first release treat them as shard 0, and so list everything in their own
-#: order.
+#: The values of `ListCursor.shard`.
 BY_NAME, CONTENDED = -1, -2
 
 
 class ListCursor(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The position in a listing: the last listed name, and where it is.
+    """The position in a listing: its order, and the last listed name.
 
-    BY_NAME: in order of all names.  CONTENDED: likewise, but only names that have waiters are listed.  0 and more: in this shard of
-    the table of names, in no meaningful order.  The first release supports only shards.
+    `shard` is the order.  BY_NAME: in order of all names.  CONTENDED: likewise, but only names that have waiters are listed.  The
+    default cursor starts a listing by name.
     """
 
     shard: int = 0
@@ -206,15 +205,13 @@ LISTED_KINDS = ("lock", "semaphore", "read-write lock", "barrier", "election", "
 class LockList(QueryStruct, frozen=True, tag=20):
     """Lists locks and other resources, one page at a time.  Answers `LockRows`.
 
-    `after` also selects the order.  Each resource that exists all the time is listed once, or twice if nodes of the first release
-    answer for some of the pages.
+    `after` also selects the order.  Each resource that exists all the time is listed once.
     """
 
     prefix: str = ""
     rows_max: int = ROWS_MAX
     after: ListCursor = ListCursor()
-    #: The kinds of resources to list, from LISTED_KINDS.  Other kinds are refused with `InvalidRequest`; the first release ignores
-    #: them.
+    #: The kinds of resources to list, from LISTED_KINDS.  Other kinds are refused with `InvalidRequest`.
     kinds: tuple[str, ...] = ("lock", "semaphore", "read-write lock", "barrier")
     #: List only paths in these namespaces.  Empty: all paths except the cluster's own.  None: all paths.  The leader sets this
     #: field to what the client may see.

@@ -27,6 +27,5 @@ class SessionState(AnswerStruct, frozen=True, tag=103):
     holdings: int
     #: The time left on the lease, by the leader's clock.  Never shorter than the client's view.  None: the session is not alive.
     lease_left_ms: int | None = None
-    #: For a detached session: the number of its unacknowledged `NotGranted` responses.  Nodes before release 0.4.0 don't count
-    #: them.
+    #: For a detached session: the number of its unacknowledged `NotGranted` responses.
     refusals: int = 0

@@ -123,7 +123,7 @@ class TopicPublish(OperationStruct, frozen=True, tag=32):
     once: str = ""
     #: Publish only if this fencing token is valid.  Otherwise, the response is `Failed(StaleToken)`.
     fence: Fence | None = None
-    #: How long the deduplication id (`once`) is remembered.  None: ONCE_MS, as in the first version.
+    #: How long the deduplication id (`once`) is remembered.  None: ONCE_MS, as in machine version 1.
     once_ms: int | None = None
 
 

@@ -113,8 +113,6 @@ class ReplicaStatus:
     machine_version: int = 0
     #: A status text on how the node is repairing its diverged state machine; empty if the state is valid.
     healing: str = ""
-    #: Whether the repair of this node's diverged state must wait for a leader that runs a newer release.
-    awaits_release: bool = False
     #: The database that the nodes share (empty for a local disk), and the number of the takeover that made this node the active
     #: one.
     engine: str = ""

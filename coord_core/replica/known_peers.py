@@ -68,7 +68,7 @@ class _MemberContact:
     addresses: Addresses
     #: Whether the member may only be restarting when nothing answers at these addresses.
     may_return: bool
-    #: The id of the process that answers.  None: no process answers, or that is not known yet.  Empty: an older release.
+    #: The id of the process that answers.  None: no process answers, or that is not known yet.
     process_id: str | None = None
     silent_since_ms: int | None = None
     #: The time at which the last probe of the member's addresses ended.
@@ -182,7 +182,7 @@ class KnownPeers:
         if len(self._refused_callers) > REFUSED_CALLERS_MAX:
             del self._refused_callers[next(iter(self._refused_callers))]
         present = self._current_member(node)
-        is_decided = rival.is_copy and self._stays_refused(*key)
+        is_decided = rival.is_copy and self._stays_refused(node, addresses_of(caller))
         if not is_decided and (contact.probed_ms is None or now_ms - contact.probed_ms >= PROBE_PAUSE_MS):
             self._to_probe[node] = present
         if rival.is_copy:
@@ -216,8 +216,8 @@ class KnownPeers:
             return
         if contact.silent_since_ms is None:
             contact.silent_since_ms, contact.probed_ms = now_ms, None
-        for key, rival in self._refused_callers.items():
-            if key[0] == member.node_id and not self._stays_refused(*key):
+        for (node, _, addresses), rival in self._refused_callers.items():
+            if node == member.node_id and not self._stays_refused(node, addresses):
                 rival.is_copy = False
 
     def probed(self, member: Member, process_id: str | None, began_ms: int, now_ms: int) -> None:
@@ -226,9 +226,10 @@ class KnownPeers:
             return
         self.reached(member, process_id, now_ms)
         self._get_contact(member.node_id).probed_ms = now_ms
-        for (node, caller, addresses), rival in self._refused_callers.items() if process_id is not None else ():
-            is_other = caller != process_id or (not caller and addresses != addresses_of(member))
-            if node == member.node_id and is_other and rival.first_call_ms <= began_ms:
+        if process_id is None:
+            return
+        for (node, caller, _), rival in self._refused_callers.items():
+            if node == member.node_id and caller != process_id and rival.first_call_ms <= began_ms:
                 rival.is_copy = True
 
     def copies(self, now_ms: int) -> dict[str, str]:
@@ -242,7 +243,7 @@ class KnownPeers:
     def _accepts_caller(self, member: Member, caller: PeerIdentity, rival: _RefusedCaller, now_ms: int) -> bool:
         contact = self._get_contact(member.node_id)
         is_there = addresses_of(caller) == contact.addresses
-        if caller.process_id == contact.process_id and (is_there or caller.process_id):
+        if caller.process_id == contact.process_id:
             # Accept the same process with new addresses too: the old address may be an alias of the same port.
             return True
         if not is_there and addresses_of(caller) == addresses_of(member):
@@ -251,13 +252,12 @@ class KnownPeers:
             return False
         return contact.process_id is None if is_there else contact.is_vacant(now_ms)
 
-    def _stays_refused(self, node: NodeId, process_id: str, addresses: Addresses) -> bool:
+    def _stays_refused(self, node: NodeId, addresses: Addresses) -> bool:
         """Whether a copy is refused even if the member goes down.
 
-        Not a process of an older release, whose restart cannot be detected.  Nor one at the member's former addresses: it may be
-        the original, whose place a copy has taken.
+        Not one at the member's former addresses: it may be the original, whose place a copy has taken.
         """
-        return bool(process_id) and addresses != self._former.get(node)
+        return addresses != self._former.get(node)
 
     def _current_member(self, node: NodeId) -> Member:
         return self._announced.get(node) or self.members[node]

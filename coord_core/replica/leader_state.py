@@ -226,10 +226,6 @@ class LeaderState:
         if session in self._expiring:
             return None
         unknown, blocking = self._revocations.exchange(session, renewal.attachment, renewal.acknowledged)
-        if not renewal.attachment and (broken := next((each.broken for each in blocking if each.broken), None)) is not None:
-            # A client of an earlier release is notified of leadership transfers, but never of broken locks.  So report a broken
-            # lock to it as a failed keep-alive.
-            return Reply(seq, failures.lock_broken(session, broken))
         if blocking or renewal.generation == ATTACHED:
             return KeptAlive(seq, 0, tuple(unknown))
         if self._leases.renew(session, lease_ms) is None:

@@ -169,7 +169,7 @@ class Membership:
         return "" if leader is None else leader.client_address
 
     def machine_version(self) -> int:
-        """Return the latest machine version that all members know; 0 during a change that may add an older release."""
+        """Return the latest machine version that all members know; 0 during a change that may add a node that knows less."""
         return self._common_machine_version if self._can_append_change else 0
 
     def version_proposed(self, version: int) -> None:
@@ -352,11 +352,10 @@ class Membership:
         if caller.node_id and caller.node_id not in everyone(self._raft.configuration):
             raise self._removed_node_error(caller)
         version = max(self._machine_version, self._proposed_version)
-        known_version = max(caller.machine_version, caller.known_version)
-        if known_version < version:
+        if caller.known_version < version:
             raise InvalidRequest(
                 f"the cluster uses version {version} of the state machine, but the release of {caller.name!r} only knows versions "
-                f"up to {known_version}; start a newer release there"
+                f"up to {caller.known_version}; start a newer release there"
             )
         same_name = [member for member in self.in_force if member.name == caller.name]
         if not same_name:

@@ -274,7 +274,6 @@ class Replica:
             contradicts_leader=self._raft.forgotten is not None,
             machine_version=self.machine.version,
             healing=self._healing.describe(self._membership.members),
-            awaits_release=self._healing.awaits_release,
             shares_storage=self._config.raft.reads_rest_on_disk,
             lost=self._losses.status(self.machine, self._applied),
         )
@@ -713,7 +712,7 @@ class Replica:
         """
         if self._snapshots.lacks_state or self._applied == self._bootstrap_index:
             return True
-        return self._health.leader_sends_state is not None and self._raft.forgotten is None
+        return self._health.has_leader_report and self._raft.forgotten is None
 
     def _send_records_to_follower(self, ask: RecordsAsk) -> None:
         """Send records to a follower.  A leader that is not ready does so too: it may need this follower to become ready."""

@@ -11,8 +11,8 @@ Rules:
 - An unknown session with a number above the last applied entry may belong to another client, whose answer is under way.  Or another
   node leads, and this one does not know it.  So the client is redirected.
 - If a client's access token has another name than before, the answer is that its session has expired.  So it opens a new one.
-- A session without a name was opened while the cluster had only its own access token, or a node of release 0.1.0.  Clients with
-  the role `use` may use it if their names come from an access file (`Rights.uses_ownerless`).
+- A session without a name was opened while the cluster had only its own access token, or is in data that release 0.1.0 stored.
+  Clients with the role `use` may use it if their names come from an access file (`Rights.uses_ownerless`).
 - A client whose stored access token was changed or revoked after it connected is redirected, so that it must show it again.
 """
 

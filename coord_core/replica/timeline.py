@@ -59,7 +59,7 @@ class Timeline:
         of the session's locks count from there.
         """
         if machine.version < VERSION_TIMELINE:
-            # Discard the stored lease deadlines: an earlier release may have run since they were stored, and have renewed leases.
+            # Discard the stored lease deadlines: the release that wrote such a state may have renewed leases without storing them.
             self.time_ms, self._stored_ms, self.lease_ends = 0, 0, {}
         self.time_ms = max(self.time_ms, machine.time_ms)
         views = [view for view in map(machine.session, machine.session_ids()) if view is not None]

@@ -158,8 +158,7 @@ def _cluster_line(fact: _ClusterEvent, status: ReplicaStatus) -> _LogLine:
             names = ", ".join(member.name for member in status.members if member.node_id in nodes)
             if decided:
                 return logging.CRITICAL, (
-                    f"reports that the state of {names} differs from a majority's at entry {index}.  The node replaces it by "
-                    "itself; a node of release 0.1.0 stops"
+                    f"reports that the state of {names} differs from a majority's at entry {index}.  The node replaces it by itself"
                 )
             return logging.ERROR, (
                 f"reports that the states of {names} differ at entry {index}, and that no majority has the same state, so "

@@ -73,7 +73,7 @@ def member_progress(status: ReplicaStatus, unreached: Collection[str], silent: C
         more = f"; its {'database' if status.shares_storage else 'disk'} does not answer{more}"
     if status.healing:
         line = f"has no state, because its own differed from a majority's: {status.healing}{more}"
-        return Progress(line, awaits_nodes=status.awaits_release, advances=True)
+        return Progress(line, advances=True)
     if status.is_loading:
         return Progress(f"loads its snapshot{more}", advances=True)
     leader = status.leader

@@ -120,7 +120,7 @@ def _is_from_newer_release(error: BaseException | None) -> bool:
 def decode_without_unknown_fields(data: bytes) -> Command:
     """Return the command without unknown fields.  Raises `UnsupportedVersion` if the command or its operation is unknown.
 
-    A leader of the first release accepts such commands: it ignores unknown fields, and adds the client's bytes to the log.  No
+    Stored logs can have such commands: a leader of release 0.1.0 ignored unknown fields, and added the client's bytes.  No
     machine version that this release supports has these fields (`protocol.upgrades.versions`), so every node ignores them.
     """
     return decode_command(msgspec.msgpack.encode(_strip_unknown_fields(msgspec.msgpack.decode(data), _command_type())))

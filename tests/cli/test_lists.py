@@ -133,17 +133,6 @@ def test_contended_option_lists_only_locks_with_waiters(ask: Callable[..., tuple
     assert [line.split("\t")[0] for line in out.splitlines()] == [NAMES[17]]
 
 
-def test_locks_ls_accepts_the_first_releases_cursor_format_with_a_shard_number(ask: Callable[..., tuple[str, str]]) -> None:
-    """Scripts of that release pass on `next`, which has a shard number."""
-    found: list[str] = []
-    following: str | None = "0"
-    while following is not None:
-        document = json.loads(ask("locks", "ls", "/jobs/", "--limit", "1", "--after", following, "-o", "json")[0])
-        found += [row["name"] for row in document["locks"]]
-        following = document["next"]
-    assert sorted(found) == NAMES
-
-
 def test_elections_groups_and_sessions_are_listed_completely(log: Log, ask: Callable[..., tuple[str, str]]) -> None:
     for number in range(8):
         process = log.open()

@@ -13,7 +13,6 @@ from coord_core.console.curves import (
     expired_sessions,
     merge_samples,
     without_listed_expiries,
-    without_samples,
 )
 from coord_core.console.rendering import _environment
 from coord_core.health.report import ClusterReport
@@ -59,11 +58,6 @@ def test_curves_have_a_gap_where_no_node_ran():
 def test_event_list_reports_new_leaders_and_expired_sessions():
     found = changes([sample(0), sample(1, "n2"), sample(2, "n2", expired=2), sample(3, "")])
     assert [each.text.partition(":")[0] for each in found] == ["No leader", "2 sessions have expired", "n2 leads, after n1"]
-
-
-def test_nodes_of_older_releases_have_no_samples():
-    old, new = node_report("n1", uptime_ms=90_000), node_report("n2", uptime_ms=90_000, samples=(sample(0),))
-    assert without_samples(ClusterReport((old, new, node_report("n3", uptime_ms=5_000)))) == ["n1"]
 
 
 def test_node_keeps_a_limited_number_of_metric_samples(monkeypatch):

@@ -9,6 +9,7 @@ from coord_core.protocol.messages import NodeStatus
 from coord_core.types import NodeId
 
 MIB = 1024 * 1024
+CLOCK_MS = 10**12
 MEMBERS = tuple(Member(NodeId(number), f"n{number}", f"n{number}:7400", f"n{number}:7400", "") for number in (1, 2, 3))
 #: The status fields of nodes that share a database.
 ON_DATABASE: dict[str, Any] = {"engine": "PostgreSQL", "epoch": 7, "voters": (NodeId(1),)}
@@ -26,6 +27,9 @@ def node_report(name: str, **more: Any) -> NodeReport:
         "last_index": 9,
         "sessions": 0,
         "version": "1",
+        "access_file": "none",
+        "clock_ms": CLOCK_MS,
+        "connections_max": 10_000,
     }
     return NodeReport(f"{name}:7400", NodeStatus(node=name, **(rest | known)), None)
 

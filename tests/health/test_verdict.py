@@ -11,7 +11,7 @@ from coord_core.health.document import document
 from coord_core.health.report import ClusterReport, NodeReport, entries_behind
 from coord_core.health.verdict import ERROR, NO_MEMBER, NOTICE, WARNING, FindingKind, Verdict, judge, judge_own
 from coord_core.protocol.messages import AWAITS_LEADER, CHECK_IT, DatabaseProblem, LostEntries, NodeStatus
-from tests.health.answers import FOREIGN, MEMBERS, MIB, ON_DATABASE, node_report, unreachable_report
+from tests.health.answers import CLOCK_MS, FOREIGN, MEMBERS, MIB, ON_DATABASE, node_report, unreachable_report
 
 
 def verdict(*nodes: NodeReport, now_ms: int = 0) -> Verdict:
@@ -77,11 +77,11 @@ def test_leader_that_answers_is_believed_about_nodes_that_this_machine_cannot_re
         "hangs": unreachable_report,
         "closed": lambda name: NodeReport(f"{name}:7400", None, Unavailable("refused", unconnected=True)),
     }
-    for heard, seen in product([(), ("n2",), ("n2", "n3"), None], product(views, repeat=2)):
+    for heard, seen in product([(), ("n2",), ("n2", "n3")], product(views, repeat=2)):
         leader = NodeReport(address, node_report("n1", heard=heard, **more).status, None)
         found = verdict(leader, *(views[how](name) for name, how in zip(("n2", "n3"), seen, strict=True)))
         state = dict(zip(("n2", "n3"), seen, strict=True))
-        afar = [name for name in heard or () if state[name] == "closed"]
+        afar = [name for name in heard if state[name] == "closed"]
         down = [name for name, how in state.items() if how != "answers" and name not in afar]
         assert found.works == (bool(more) or heard != () or len(down) < 2)
         assert found.tolerates == max(0, (2 if more else 1) - len(down))
@@ -140,11 +140,13 @@ def test_leader_with_a_certificate_that_is_refused_should_be_corrected_or_stoppe
 
 @pytest.mark.parametrize(("ahead_ms", "count"), [(60_000, 0), (7_200_000, 1), (-7_200_000, 1)])
 def test_clocks_that_differ_widely_are_a_warning(ahead_ms: int, count: int) -> None:
-    found = verdict(node_report("n1", clock_ms=10**12 + ahead_ms), node_report("n2", clock_ms=10**12), node_report("n3"))
+    found = verdict(node_report("n1", clock_ms=CLOCK_MS + ahead_ms), node_report("n2"), node_report("n3"))
     assert [(each.kind, "2 h ahead" in each.what) for each in found.at_least(WARNING)] == [(FindingKind.CLOCKS, True)] * count
 
 
-@pytest.mark.parametrize("fault", [{"unused_files": "secret_file is invalid"}, {"access_file": "none"}, {"access_file": "b"}])
+@pytest.mark.parametrize(
+    "fault", [{"access_file": "a", "unused_files": "secret_file is invalid"}, {"access_file": "none"}, {"access_file": "b"}]
+)
 def test_credentials_that_can_lock_programs_out_are_a_warning(fault: dict) -> None:
     """So `coord status --check` fails."""
     found = verdict(node_report("n1", access_file="a"), node_report("n2", access_file="a"), node_report("n3", **fault))
@@ -307,12 +309,11 @@ def test_certificate_that_expires_soon_is_reported() -> None:
 
 
 def test_node_close_to_its_connection_limit_is_reported() -> None:
-    """A node of the first release does not report its limit."""
     most = {"connections_max": 10_000}
     found = verdict(
         node_report("n1", connections=8_999, **most),
         node_report("n2", connections=9_000, **most),
-        node_report("n3", connections=9_000),
+        node_report("n3", connections=9_000, connections_max=20_000),
     )
     assert texts(found) == [
         "n2: it has 9000 client connections.  From 10000 on, more programs get no session.  Close some clients, or raise "
@@ -352,11 +353,8 @@ def test_node_whose_state_diverged_is_reported() -> None:
 
 
 def test_nodes_with_different_access_files_are_reported() -> None:
-    """An access token that was revoked in only some of the files still works.
-
-    A node of an older release does not report its file.
-    """
-    assert texts(verdict(node_report("n1", access_file="a"), node_report("n2", access_file="a"), node_report("n3"))) == []
+    """An access token that was revoked in only some of the files still works."""
+    assert texts(verdict(*(node_report(name, access_file="a") for name in ("n1", "n2", "n3")))) == []
     assert texts(
         verdict(node_report("n1", access_file="a"), node_report("n2", access_file="b"), node_report("n3", access_file="none"))
     ) == [

@@ -145,7 +145,7 @@ class RestoreComparison:
         """Compare the whole state, and the responses to queries about it."""
         live, twin = self.live, self.twin
         same = live.rolling_hash == twin.rolling_hash and live.digest() == twin.digest()
-        queries = LockList(), LockList(after=ListCursor(BY_NAME)), LockList(after=ListCursor(CONTENDED)), SessionList()
+        queries = LockList(after=ListCursor(BY_NAME)), LockList(after=ListCursor(CONTENDED)), SessionList()
         if not same or any(live.query(query) != twin.query(query) for query in queries):
             raise MachinesDiverged(self._describe_position(f"the states after {after}"))
 

@@ -85,19 +85,6 @@ def test_values_are_listed_only_on_request() -> None:
     assert answer == LockRows((ListedLock("/v", "value", VALUE_BYTES_MAX, 5, None, 0),), None)
 
 
-@pytest.mark.more
-def test_one_page_scans_a_bounded_number_of_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A prefix that matches nothing must not make the node scan two million names in one turn."""
-    monkeypatch.setattr(listings, "NAMES_LISTED_MAX", 10)
-    log = Log()
-    process = log.open()
-    for number in range(200):
-        process.hold(f"/l/{number}")
-    found = parts(log, "/nothing")
-    assert len(found) > 10
-    assert not any(part.rows for part in found)
-
-
 def test_largest_page_fits_into_a_frame() -> None:
     """500 locks with the longest names and owners."""
     log = Log(check_every=100)
@@ -143,8 +130,9 @@ def test_listing_with_an_invalid_cursor_is_answered() -> None:
     """Whatever a client sends is answered."""
     log = Log()
     log.open().hold("/l")
-    for cursor in (ListCursor(10**9), ListCursor(-1), ListCursor(3, "\ud800")):
-        assert isinstance(log.machine.query(LockList("", 10, cursor)), LockRows)
+    assert isinstance(log.machine.query(LockList("", 10, ListCursor(BY_NAME, "\ud800"))), LockRows)
+    for cursor in (ListCursor(10**9), ListCursor(-3), ListCursor(0, "/l")):
+        assert log.machine.query(LockList("", 10, cursor)).code == "InvalidRequest"
 
 
 def in_order(log: Log, prefix: str = "", rows_max: int = 500, order: int = BY_NAME, **more: Any) -> list[ListedLock]:

@@ -11,6 +11,7 @@ from coord_core.storage.api import Bootstrap, Identity
 from tests.replica.harness import restored
 from tests.replica.nodes import Nodes
 from tests.simulator.disks.memory_storage import MemoryStorage
+from tests.support.identities import peer_identity
 
 FEW_SNAPSHOTS = SnapshotConfig()
 
@@ -67,4 +68,4 @@ class GrowingCluster(Nodes):
 
 
 def new_node_identity(name: str, **changes: object) -> PeerIdentity:
-    return msgspec.structs.replace(PeerIdentity(name, f"life of {name}", f"{name}:1", f"{name}:2"), **changes)
+    return msgspec.structs.replace(peer_identity(name, f"life of {name}", f"{name}:1", f"{name}:2"), **changes)

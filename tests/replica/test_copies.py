@@ -113,14 +113,6 @@ def test_original_node_is_accepted_again_when_the_clone_that_replaced_it_stops()
     assert None in node.calls(ORIGINAL, 2 * MOVE_AFTER_MS)
 
 
-def test_cloned_node_of_an_earlier_release_is_refused_only_while_the_original_node_answers():
-    """Its processes have no ids, so it may have been restarted as the member's successor."""
-    node, copy = Observer(process("")), process("", "away")
-    assert [node.call(copy), node.call(copy)] == [Busy, WrongCluster]
-    node.answers(None)
-    assert None in node.calls(copy, 2 * MOVE_AFTER_MS)
-
-
 def test_memory_for_refused_peers_is_bounded():
     node = Observer(ORIGINAL)
     for number in range(3 * REFUSED_CALLERS_MAX):

@@ -5,7 +5,7 @@ import pytest
 from coord_core.errors import LimitExceeded, NodeRemoved, Unavailable, WrongCluster
 from coord_core.machine.base import versions
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
-from coord_core.protocol.messages import PeerIdentity, Redirect
+from coord_core.protocol.messages import Redirect
 from coord_core.protocol.results import Done, Failed
 from coord_core.protocol.values import ValueSet, ValueWritten
 from coord_core.raft.messages import Append, EntryKind, Heartbeat, TimeoutNow
@@ -17,6 +17,7 @@ from coord_core.types import LogIndex, NodeId
 from tests.replica.harness import TICK_MS, call
 from tests.replica.joinable import GrowingCluster, new_node_identity
 from tests.replica.nodes import SMALL_SNAPSHOTS
+from tests.support.identities import peer_identity
 
 # --- joining ----------------------------------------------------------------------------------------------------------------------
 
@@ -96,7 +97,7 @@ def test_older_snapshot_does_not_give_a_joining_node_outdated_addresses():
     nodes.load(100)
     leader = nodes.elect()
     known = nodes.replicas[leader].status().members[leader - 1]
-    nodes.replicas[leader].join(PeerIdentity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", leader))
+    nodes.replicas[leader].join(peer_identity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", leader))
     joined = nodes.add_node(new_node_identity("n4"))
 
     def leader_is_elsewhere() -> bool:
@@ -240,7 +241,7 @@ def test_sole_voter_leads_at_once_when_restarted_after_a_membership_change():
     nodes = GrowingCluster(1)
     nodes.elect()
     known = nodes.replicas[1].status().members[0]
-    nodes.replicas[1].join(PeerIdentity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", 1))
+    nodes.replicas[1].join(peer_identity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", 1))
     nodes.wait(lambda: nodes.replicas[1].status().members[0].peer_address == "elsewhere:1")
     nodes.load(1)  # One more write puts the commit index of the membership change on the disk.
     nodes.crash(1)
@@ -254,7 +255,7 @@ def test_a_node_that_moved_keeps_its_id():
     nodes = GrowingCluster()
     moved = nodes.follower()
     known = nodes.replicas[moved].status().members[moved - 1]
-    caller = PeerIdentity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", moved)
+    caller = peer_identity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", moved)
     nodes.replicas[nodes.elect()].join(caller)
     nodes.wait(
         lambda: all(each.status().members[moved - 1].peer_address == "elsewhere:1" for each in nodes.replicas.values()),
@@ -269,7 +270,7 @@ def test_stale_address_change_is_dropped_when_the_node_returns_to_its_old_addres
     other = next(node for node in nodes.voters() if node not in (moved, nodes.elect()))
     known = nodes.replicas[moved].status().members[moved - 1]
     for address in ("wrong:1", known.peer_address):
-        nodes.replicas[other].join(PeerIdentity(known.name, known.incarnation, address, known.client_address, moved))
+        nodes.replicas[other].join(peer_identity(known.name, known.incarnation, address, known.client_address, moved))
     nodes.replicas[nodes.elect()].transfer_leadership(NodeId(other))
     nodes.wait(lambda: nodes.elect() == other)
     nodes.advance(2_000)
@@ -433,7 +434,7 @@ def test_removed_node_that_returns_at_a_new_address_is_refused_and_not_added_aga
     nodes.crash(gone)
     nodes.request_change(leader, RemoveMember(NodeId(gone)))
     nodes.wait(lambda: nodes.outcome() == Done())
-    caller = PeerIdentity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", gone)
+    caller = peer_identity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", gone)
     nodes.replicas[leader].join(caller)
     nodes.wait(lambda: bool(nodes.turned_away) or nodes.member(known.name) is not None)
     assert nodes.member(known.name) is None
@@ -525,7 +526,7 @@ def test_state_machine_version_rises_when_the_last_member_supports_it(monkeypatc
 
     def announce_version_two(node: int) -> None:
         known = nodes.replicas[node].status().members[node - 1]
-        caller = PeerIdentity(known.name, known.incarnation, known.peer_address, known.client_address, node, machine_version=2)
+        caller = peer_identity(known.name, known.incarnation, known.peer_address, known.client_address, node, machine_version=2)
         nodes.replicas[nodes.elect()].join(caller)
 
     announce_version_two(1)
@@ -535,7 +536,7 @@ def test_state_machine_version_rises_when_the_last_member_supports_it(monkeypatc
     assert {each.machine.version for each in nodes.replicas.values()} == {1}
     announce_version_two(3)
     nodes.wait(lambda: {each.machine.version for each in nodes.replicas.values()} == {2})
-    nodes.replicas[nodes.elect()].join(new_node_identity("old"))
+    nodes.replicas[nodes.elect()].join(new_node_identity("old", known_version=1))
     nodes.wait(lambda: bool(nodes.turned_away))
     assert "start a newer release" in nodes.turned_away[0][1].message
 
@@ -548,7 +549,7 @@ def test_node_without_support_for_a_proposed_version_cannot_join(monkeypatch: py
     nodes.advance(1_000)
     for node in (1, 2, 3):
         known = nodes.replicas[node].status().members[node - 1]
-        caller = PeerIdentity(known.name, known.incarnation, known.peer_address, known.client_address, node, machine_version=2)
+        caller = peer_identity(known.name, known.incarnation, known.peer_address, known.client_address, node, machine_version=2)
         nodes.replicas[leader].join(caller)
     replica = nodes.replicas[leader]
     for _ in range(100):
@@ -558,7 +559,7 @@ def test_node_without_support_for_a_proposed_version_cannot_join(monkeypatch: py
         nodes.settle(1)
     nodes.turn(leader)
     assert replica.machine.version == 1
-    nodes.replicas[leader].join(new_node_identity("old"))
+    nodes.replicas[leader].join(new_node_identity("old", known_version=1))
     nodes.wait(lambda: {each.machine.version for each in nodes.replicas.values()} == {2})
     nodes.wait(lambda: bool(nodes.turned_away) or nodes.member("old") is not None)
     assert nodes.member("old") is None

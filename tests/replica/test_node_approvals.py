@@ -6,6 +6,7 @@ from coord_core.protocol.messages import PeerIdentity
 from coord_core.protocol.values import ValueDelete, ValueSet
 from coord_core.types import NodeId
 from tests.replica.joinable import GrowingCluster, new_node_identity
+from tests.support.identities import peer_identity
 
 
 class ApprovalCluster(GrowingCluster):
@@ -83,7 +84,7 @@ def test_member_needs_no_approval_to_return_at_a_new_address() -> None:
     nodes = ApprovalCluster()
     moved = nodes.follower()
     known = nodes.replicas[moved].status().members[moved - 1]
-    nodes.replicas[nodes.elect()].join(PeerIdentity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", moved))
+    nodes.replicas[nodes.elect()].join(peer_identity(known.name, known.incarnation, "elsewhere:1", "elsewhere:2", moved))
     nodes.wait(lambda: nodes.replicas[nodes.elect()].status().members[moved - 1].peer_address == "elsewhere:1")
 
 

@@ -40,10 +40,9 @@ class Leader:
             self.state.revoked(session, now_ms)
         return self.log.index
 
-    def keep_alive(self, now_ms, acknowledged=0, process=None, is_old=False):
+    def keep_alive(self, now_ms, acknowledged=0, process=None):
         sender, generation = process or self.keeper, ATTACHED if process else 1
-        attachment = 0 if is_old else sender.attachment
-        renewal = Renewal(Origin(1, 1), sender.session, generation, attachment=attachment, acknowledged=acknowledged)
+        renewal = Renewal(Origin(1, 1), sender.session, generation, attachment=sender.attachment, acknowledged=acknowledged)
         return self.state.renew(renewal, now_ms)
 
     def ended(self, now_ms):
@@ -106,23 +105,6 @@ def test_revocation_that_does_not_wait_for_the_holder_does_not_block_lease_renew
     index = leader.take(kind, leader.keeper, 100, waits=False)
     answer = leader.keep_alive(200)
     assert (answer.ttl_ms, [each.index for each in answer.revocations]) == (TTL_MS, [index])
-    assert leader.keep_alive(300, is_old=True) == KeptAlive(1, TTL_MS)
-
-
-def test_client_of_an_earlier_release_gets_no_lease_while_it_may_lead():
-    leader = Leader()
-    leader.take("election", leader.keeper, 100)
-    assert leader.keep_alive(200, is_old=True) == KeptAlive(1, 0)
-    leader.keeper.call(ElectionTransfer("/election", leader.log.election("/election").leader.epoch, 0, force=True))
-    assert leader.keep_alive(300, is_old=True) == KeptAlive(1, TTL_MS)
-
-
-def test_client_of_an_earlier_release_loses_its_session_when_a_lock_break_waits_for_it():
-    leader = Leader()
-    leader.take("lock", leader.keeper, 100)
-    refusal = leader.keep_alive(200, is_old=True).result
-    assert (refusal.code, refusal.details["by"]) == ("SessionExpired", "operator")
-    assert "/lock" in refusal.message
 
 
 def test_many_revocations_are_split_over_several_keep_alive_responses():

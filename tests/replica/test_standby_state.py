@@ -8,7 +8,6 @@ import pytest
 from coord_core.errors import StateDiverged
 from coord_core.machine import Applied, Machine
 from coord_core.protocol.locks import LockList
-from coord_core.protocol.messages import PeerIdentity
 from coord_core.protocol.topics import TopicDelete, TopicRecord
 from coord_core.protocol.unions import Command
 from coord_core.raft.config import RaftConfig
@@ -27,6 +26,7 @@ from tests.replica.harness import TICK_MS, restored
 from tests.replica.with_topics import TopicCluster
 from tests.simulator.disks import shared_memory
 from tests.simulator.disks.shared_memory import SharedMemory, SharedMemoryStorage
+from tests.support.identities import peer_identity
 
 
 class Owner(TopicCluster):
@@ -233,7 +233,7 @@ def test_standby_can_take_over_with_a_cached_state_that_is_older_than_the_last_s
 def test_new_address_of_the_active_node_is_known_after_a_takeover(engine: SharedMemory) -> None:
     former = Owner(engine)
     former.elect()
-    former.replica.join(PeerIdentity("n1", "life1", "10.0.0.9:7500", "10.0.0.9:7400", 1))
+    former.replica.join(peer_identity("n1", "life1", "10.0.0.9:7500", "10.0.0.9:7400", 1))
     former.settle()
     standby = Standby(engine)
     standby.follow()

@@ -6,12 +6,10 @@ This code does what the docstring of `coord_core.client.session.session` demands
 from collections.abc import Callable, Hashable
 from dataclasses import replace
 
-import msgspec
-
 from coord_core.client.runtime.shared_lease import SharedLeaseDeadline, shared_deadline_s
 from coord_core.client.session.session import LEASE_POLL_INTERVAL_MS, CallId, ClientSession, Outcome, SessionConfig, SessionState
 from coord_core.client.session.subscriptions import Delivery, SubscriptionEnded
-from coord_core.protocol.messages import ClientMessage, KeepAlive, NotSubscribed, Records, Resync, ServerMessage, Welcome
+from coord_core.protocol.messages import NotSubscribed, Records, Resync, ServerMessage
 from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.unions import Command, Operation, Query
 from coord_core.system import clocks
@@ -75,8 +73,6 @@ class ClientProcess(Process):
         self.on_resumed: dict[CallId, Callable[[], Operation]] = {}
         #: Callbacks for when a lock or a leadership is revoked.
         self.on_revocation: list[Callable[[Revocation], None]] = []
-        #: Whether the process behaves like a client of release 0.3.0, which does not support revocations.
-        self.is_old = False
         # The pushed records that `stall_pushes` holds back; None: pushes are not stalled.
         self._stalled: list[tuple[Connection, ServerMessage]] | None = None
         #: Called when the process ends.
@@ -178,8 +174,6 @@ class ClientProcess(Process):
         if self._stalled is not None and isinstance(message, Records | Resync | NotSubscribed):
             self._stalled.append((connection, message))
         elif connection is self._connection:
-            if self.is_old and type(message) is Welcome:
-                message = msgspec.structs.replace(message, known_version=0)
             self._renew_from_parent()
             self.session.received(message, self.now_ms())
 
@@ -227,7 +221,7 @@ class ClientProcess(Process):
             self._dial(effects.connect_to)
         for message in effects.send:
             assert self._connection is not None, "a session sends only where it is connected"
-            self._connection.send(codec.decode_client(codec.encode(self._downgrade_if_old(message))))
+            self._connection.send(codec.decode_client(codec.encode(message)))
         for change in effects.states:
             self.log_event(f"is {change.state.value} (session {change.session_id})")
             if change.state is SessionState.LOST:
@@ -251,10 +245,6 @@ class ClientProcess(Process):
             if sink is not None:
                 sink(delivery)
         return bool(effects.resolved or effects.deliveries) and self.up
-
-    def _downgrade_if_old(self, message: ClientMessage) -> ClientMessage:
-        is_cut = self.is_old and type(message) is KeepAlive
-        return KeepAlive(message.seq, message.session, message.generation) if is_cut else message
 
     def _dial(self, address: str) -> None:
         self._address = address

@@ -26,6 +26,7 @@ from tests.simulator.disks.disk import DiskSpeed, SimulatedDisk
 from tests.simulator.network import Network, Pipe
 from tests.simulator.node import Node
 from tests.simulator.simulator import MILLISECOND, SECOND, Simulator, Violation
+from tests.support.identities import peer_identity
 
 #: The timeout for connecting to another node, as in `server.net.peers`.
 CONNECT_TIMEOUT_US = 2 * SECOND
@@ -345,7 +346,7 @@ class Copies:
 
     def _listen(self, node: AddressedNode, peer_address: str, client_address: str) -> None:
         node.site = self
-        node.identity = PeerIdentity(
+        node.identity = peer_identity(
             node.member_name, node.incarnation, peer_address, client_address, node.node_id, machine_version=VERSION_MAX
         )
         self.listeners.setdefault(peer_address, node)

@@ -23,6 +23,7 @@ from tests.simulator.network import Network
 from tests.simulator.node import Node
 from tests.simulator.process import Process
 from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
+from tests.support.identities import peer_identity
 
 #: Maximum size of the cluster.
 MEMBERS_MAX = 6
@@ -154,7 +155,7 @@ class Operator(Process):
 
     def _start_joining_node(self, name: str, member_name: str, *, replaces: bool) -> None:
         names = member_name, f"{name}:incarnation", f"{name}:7400", f"{name}:7401"
-        identity = PeerIdentity(*names, replaces=replaces, machine_version=VERSION_MAX)
+        identity = peer_identity(*names, replaces=replaces, machine_version=VERSION_MAX)
         self.log_event(f"starts {name}{f' in place of {member_name}' if replaces else ''}")
         self._applicant = Applicant(self.simulator, self._network, self._site, name, identity)
         self._applicant.start()

@@ -8,9 +8,9 @@ import random
 from typing import Protocol
 
 from coord_core.machine import VERSION_MAX
-from coord_core.protocol.messages import PeerIdentity
 from tests.simulator.node import Node
 from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
+from tests.support.identities import peer_identity
 
 
 class Site(Protocol):
@@ -35,7 +35,7 @@ class RollingUpgrade:
         if leader is not None and old is not None:
             self._simulator.log_event("--", f"{old.name} has a newer release")
             addresses = old.peer_address, old.client_address
-            identity = PeerIdentity(old.name, old.incarnation, *addresses, int(old.node_id), machine_version=VERSION_MAX)
+            identity = peer_identity(old.name, old.incarnation, *addresses, int(old.node_id), machine_version=VERSION_MAX)
             leader.arrive(leader.replica.join, identity)
         if not members or old is not None:
             self._simulator.after(self._rng.randint(100, 800) * MILLISECOND, self._upgrade_next)

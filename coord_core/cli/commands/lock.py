@@ -343,7 +343,7 @@ async def _diagnose_cluster(options: LockOptions, client: AsyncClient) -> str:
             return f"{stopped_by}.  No answer from {silent}" if silent else stopped_by
         leader = report.leader
         # The count includes the connection of this status request, so the leader is full only if the count exceeds the limit.
-        if leader is not None and 0 < leader.connections_max < leader.connections:
+        if leader is not None and leader.connections_max < leader.connections:
             return f"{leader.node} has no room for more clients: close some, or raise limits.client_connections_max"
 
 

@@ -1,6 +1,5 @@
 """`coord locks`: shows who holds locks and who waits for them, and breaks a lock."""
 
-import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -77,7 +76,7 @@ def ls(settings: Settings, prefix: str, contended: bool, limit: int | None, curs
 
     after = None if cursor is None else _parse_cursor(cursor, namespace, contended=contended)
     last = run(client, print_pages(fetch, show, limit, after))
-    following = None if last is None else _cursor_text(last, namespace)
+    following = None if last is None else last.after.removeprefix(namespace)
     printer.end(next=following)
     if following is not None:
         settings.note(f"there may be more; to continue: {command_to_continue(following)}")
@@ -260,16 +259,9 @@ async def _break_lock(client: AsyncClient, path: str, token: int, reason: str, *
 def _parse_cursor(text: str, namespace: str, *, contended: bool) -> ListCursor:
     from coord_core.protocol.locks import BY_NAME, CONTENDED, ListCursor
 
-    parts = re.fullmatch(r"(\d*)(/.*)?", text, re.DOTALL)
-    if parts is None or not text:
+    if not text.startswith("/"):
         raise click.UsageError(f"--after needs the value of `next` from an earlier list, or a name such as /jobs/a, not {text!r}")
-    if parts[1]:  # a cursor that starts with a number comes from a node of coord's first release
-        return ListCursor(int(parts[1]), parts[2] or "")
     return ListCursor(CONTENDED if contended else BY_NAME, f"{namespace}{text}")
-
-
-def _cursor_text(cursor: ListCursor, namespace: str) -> str:
-    return cursor.after.removeprefix(namespace) if cursor.shard < 0 else f"{cursor.shard}{cursor.after}"
 
 
 # --- output -----------------------------------------------------------------------------------------------------------------------

@@ -136,7 +136,7 @@ class Kind[AcquireOptionsT: AcquireOptions]:
         return _held_response(call.name, lease, await Leases(call.client).renew(lease, self._kind, path, call.started_s))
 
     async def release(self, call: Call[LeaseOptions]) -> None:
-        await Leases(call.client).release(Lease.decode(call.options.lease, self._kind, call.path), self._kind, call.path)
+        await Leases(call.client).release(Lease.decode(call.options.lease, self._kind, call.path), call.path)
 
     async def show_status(self, call: Call[Options]) -> msgspec.Struct:
         return self._status(await core_of(call.client).driver().ask(self._status_query(call.path)))

@@ -37,10 +37,11 @@ queue, and the last one sets its timeout (`LimitWait`).  The cluster ends the wa
 console may have returned.  A request is refused only when its session no longer waits.  If the console cannot tell, the outcome is
 unknown.  An earlier request that is still open shares the result of the last one, and never enters the queue again.
 
-**Before machine version 4**, the first request's timeout stays, and a candidate has none, so the console withdraws it.  Consoles of
-release 0.3.0 always do.  At that moment, it may be elected, and another console may report that.  The session's second request
-decides: it either resigns (`withdraw`) or does nothing (`stay`), and the cluster applies only the one that arrives first.  A
-console returns the lease only if the candidate leads after that.
+**Why a candidate that is withdrawn does not lead.**  A candidate has no timeout if `LimitWait` came while it led, or while the
+cluster still had the machine version of old stored data.  The console then withdraws it when its wait is over.  At that moment, it
+may be elected, and another console may report that.  The session's second request decides: it either resigns (`withdraw`) or does
+nothing (`stay`), and the cluster applies only the one that arrives first.  A console returns the lease only if the candidate leads
+after that.
 """
 
 import asyncio
@@ -71,12 +72,10 @@ from coord_core.errors import (
     Superseded,
     Unavailable,
     UnsupportedVersion,
-    WrongType,
 )
 from coord_core.protocol.base import PATH_BYTES_MAX, Owner
 from coord_core.protocol.commands import (
     ACTOR_BYTES_MAX,
-    ASYNCHRONOUS_LEASE_MS_MAX,
     HTTP_SESSION_SUFFIX,
     KEEPS_ANSWER,
     Attempt,
@@ -84,12 +83,10 @@ from coord_core.protocol.commands import (
     OpenDetached,
 )
 from coord_core.protocol.elections import LEAVING, ElectionInfo, ElectionResign, ElectionState, ElectionTransfer, Entered
-from coord_core.protocol.locks import LockInfo, SessionList, SessionRows
+from coord_core.protocol.locks import SessionList, SessionRows
 from coord_core.protocol.operations import LimitWait
 from coord_core.protocol.queries import SessionInfo, SessionState
-from coord_core.protocol.read_write import ReadWriteInfo
 from coord_core.protocol.results import DetachedOpened, NotGranted
-from coord_core.protocol.semaphores import SemaphoreInfo
 from coord_core.protocol.unions import Call, Operation, Query, Result
 from coord_core.types import AttachmentId, CandidateId, Epoch, FencingToken, RequestNumber, SessionId
 
@@ -131,7 +128,7 @@ type HangUp = asyncio.Future[Any]
 class Lease(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The fields that a lease id encodes.  The id is not a secret: the cluster checks which access token may use the session.
 
-    Add new fields at the end.  Consoles of an earlier release ignore them, and return the id without them.
+    Add new fields at the end.  During an upgrade, consoles of the previous release ignore them, and return the id without them.
     """
 
     session: SessionId
@@ -140,7 +137,7 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     token: FencingToken
     #: A hash of the resource's kind and path, so that a lease id cannot renew a lock other than the one in the URL.
     subject: bytes
-    #: A hash of the other fields, the cluster id and the session name.  Empty if a console of release 0.3.0 issued the lease.
+    #: A hash of the other fields, the cluster id and the session name.  An id without it matches no session.
     seal: bytes = b""
 
     def sealed(self, cluster_id: str, name: str) -> Lease:
@@ -268,7 +265,7 @@ class Leases:
 
     async def renew(self, lease: Lease, kind: str, path: str, started_s: float) -> float:
         """Renew a lease; return for how long the program may rely on it, from the start of its request.  Raises `LeaseLost`."""
-        if not await self._lease_matches_session(lease, kind, path):
+        if not await self._lease_matches_session(lease, path):
             raise LeaseLost("it has expired or was given back, or it belongs to another cluster or token")
         try:
             sent_s, token = await self.keep_alive(lease.session, lease.attachment, kind, path, REQUEST_TIMEOUT_S)
@@ -289,15 +286,15 @@ class Leases:
             raise LeaseLost(f"an operator has taken the {kind} away")
         return _lease_validity_s(sent_s - started_s, lease.ttl_ms)
 
-    async def release(self, lease: Lease, kind: str, path: str) -> None:
+    async def release(self, lease: Lease, path: str) -> None:
         """End a lease, and free what it holds.  Does nothing if it has ended.  Raises `PermissionDenied`."""
-        is_current = await self._lease_matches_session(lease, kind, path)
+        is_current = await self._lease_matches_session(lease, path)
         if is_current:
             await self._driver.command(CloseSession(lease.session, lease.attachment))
         elif is_current is None and (await self._driver.ask(SessionInfo(lease.session))).attachments:
             raise PermissionDenied("this lease belongs to another token; send the token that has taken it")
 
-    async def _lease_matches_session(self, lease: Lease, kind: str, path: str) -> bool | None:
+    async def _lease_matches_session(self, lease: Lease, path: str) -> bool | None:
         """Return whether the session with the id's number is that very lease.  None: the access token sees no such session."""
         listed: SessionRows = await self._driver.ask(SessionList(SessionId(lease.session - 1), 1))
         row = next((row for row in listed.rows if row.session == lease.session), None)
@@ -307,28 +304,7 @@ class Leases:
         suffix = HTTP_SESSION_SUFFIX.search(name)
         if suffix is None or name != digest_path(path, bytes.fromhex(suffix[1])):
             return False
-        if lease.seal:
-            return lease == lease.sealed(self._driver.session.cluster_id, name)
-        # A lease id of release 0.3.0 has no hash (`seal`) to verify. So check its TTL and fencing token against the cluster's
-        # state.
-        return lease.ttl_ms in (row.ttl_ms, min(row.ttl_ms, ASYNCHRONOUS_LEASE_MS_MAX)) and await self._holds_resource(
-            lease, kind, path
-        )
-
-    async def _holds_resource(self, lease: Lease, kind: str, path: str) -> bool:
-        """Return whether the id's session holds this resource with the id's fencing token."""
-        ask, token = self._driver.ask, lease.token
-        try:
-            if kind == ELECTION:
-                leader = (await ask(ElectionInfo(path, 0))).leader
-                return leader is not None and (leader.session, leader.epoch) == (lease.session, token)
-            if kind == LOCK:
-                holders = [(await ask(LockInfo(path, 0))).holder]
-            else:
-                holders = (await ask((SemaphoreInfo if kind == SEMAPHORE else ReadWriteInfo)(path, 1, 0, token))).holders
-        except WrongType:
-            return False
-        return any(holder is not None and (holder.session, holder.token) == (lease.session, token) for holder in holders)
+        return lease == lease.sealed(self._driver.session.cluster_id, name)
 
     async def once(self, claim: Claim) -> Callable[[Operation], Awaitable[Result]]:
         """Return a function that applies an operation that holds nothing and does not wait.
@@ -363,7 +339,9 @@ class Leases:
         return self._driver.start(call, timeout_ms=wait_ms + int(REQUEST_TIMEOUT_S * 1000))
 
     async def limit_wait(self, opened: DetachedOpened, wait_ms: int) -> bool:
-        """Set the timeout of the session's place in the queue.  Return False if it has none, or if the cluster is too old.
+        """Set the timeout of the session's place in the queue.  Return False if it has none.
+
+        It also returns False while a cluster that has opened old stored data is still below machine version 4.
 
         If two repeats do this at the same time, they use the same number.  Then only one timeout is set, and both return True.
         """

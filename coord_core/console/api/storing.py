@@ -35,8 +35,7 @@ async def _make_write_sender[OptionsT: Options](
     """Return a function that applies a request's change.  If the request has a key, see `Leases.once`."""
     if not call.key:
         return lambda attempt: core_of(call.client).driver().run(attempt, call.path)
-    # Encode a request without conditions exactly as consoles of release 0.3.0 do. Then a retry that reaches such a console is still
-    # deduplicated.
+    # Keep this encoding: during an upgrade from 0.9.0, a retry can reach a console of the other release, and must be deduplicated.
     content = msgspec.msgpack.encode((operation, call.conditions) if any(call.conditions) else operation)
     claim = Claim(
         type(operation).__name__, call.path, lambda _: operation, call.owner(), IDEMPOTENCY_TTL_S * 1000, 0, call.key, content

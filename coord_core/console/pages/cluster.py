@@ -10,7 +10,7 @@ from starlette.routing import Route
 from coord_core.access import Role
 from coord_core.client.for_plugins import AsyncClient, TopicListed
 from coord_core.console.answers import REFRESH_TIMEOUT_S
-from coord_core.console.curves import HOURS, curves, merge_samples, without_samples
+from coord_core.console.curves import HOURS, curves, merge_samples
 from coord_core.console.pages.events import samples_of
 from coord_core.console.plugins import LEVELS, Home, WorkProblem
 from coord_core.console.search import longest_queues
@@ -50,7 +50,6 @@ async def overview(visit: Visit) -> Page:
         "behind": {node["name"]: behind.get(node["name"]) for node in nodes},
         "curves": curves(merge_samples(samples)),
         "hours": HOURS,
-        "silent": without_samples(samples),
         "topics": topics,
         "problems": problems,
         "homes": homes or (),

@@ -8,7 +8,7 @@ from starlette.routing import Route
 from coord_core.access import Role
 from coord_core.client.for_plugins import AsyncClient
 from coord_core.console.audit import CONSOLE, RECORDS_MAX, Record, read_newest_records, readable_topics
-from coord_core.console.curves import HOURS, changes, expired_sessions, merge_samples, without_listed_expiries, without_samples
+from coord_core.console.curves import HOURS, changes, expired_sessions, merge_samples, without_listed_expiries
 from coord_core.console.visit import STATUS_TIMEOUT_S, Page, Rights, Visit, page
 from coord_core.errors import CoordError
 from coord_core.health.report import ClusterReport
@@ -54,7 +54,6 @@ async def events(visit: Visit) -> Page:
         "trouble": trouble,
         "only": only,
         "hours": HOURS,
-        "silent": without_samples(samples),
     }
     return Page("events", facts, refresh_s=5)
 

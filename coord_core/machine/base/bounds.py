@@ -142,9 +142,6 @@ SLICE_EVERY_MS = 40
 #: Maximum number of timers that one entry fires, so that no entry takes long.  The leader proposes a Tick at once for the rest.
 TIMERS_FIRED_MAX = 1_000
 
-#: Maximum number of names that one `LockList` scans.  That takes milliseconds.
-NAMES_LISTED_MAX = 20_000
-
 #: A node remembers the last holder of at least this many locks, and of fewer than twice as many.  It forgets this many records at
 #: once, which takes a millisecond or two.  With the longest paths and labels, all records need about 40 MB.  The records are not
 #: part of the replicated state, so they may differ between nodes.

@@ -7,7 +7,6 @@ misspelt.
 from coord_core import errors
 from coord_core.machine.base.bounds import DURATION_MS_MAX, HOST_BYTES_MAX, NUMBER_MAX
 from coord_core.protocol.base import LABEL_BYTES_MAX, PATH_BYTES_MAX, Owner
-from coord_core.protocol.locks import LockBroken
 from coord_core.protocol.results import Failed
 from coord_core.types import AttachmentId, RequestNumber, SessionId
 
@@ -30,12 +29,6 @@ def session_expired(session: SessionId) -> Failed:
 
 def session_dismissed(session: SessionId) -> Failed:
     message = f"an operator has ended session {session}: stop the work that needs its locks"
-    return refuse(errors.SessionExpired, message, session=session, by="operator")
-
-
-def lock_broken(session: SessionId, broken: LockBroken) -> Failed:
-    """Return the failure for a client that doesn't support revocations: only the end of its session makes it stop."""
-    message = f"an operator has broken the lock {broken.path} ({broken.reason}), so session {session} ends: stop its work"
     return refuse(errors.SessionExpired, message, session=session, by="operator")
 
 

@@ -99,7 +99,7 @@ class RequestWindow:
         if count > ANSWERED_RANGES_MAX:
             return failures.over_limit("ranges of answered requests", ANSWERED_RANGES_MAX, count)
         if 2 * len(answered) > forgotten.range_count:
-            # Clients of the first release repeat all their ranges in every command.  Most of them are known already.
+            # In stored logs of release 0.1.0, every command repeats all its ranges.  Most of them are known already.
             answered = tuple(sorted(set(answered).difference(forgotten.ranges)))
         if not all(1 <= start <= end <= NUMBER_MAX for start, end in answered):
             return failures.invalid("answered", "must be closed ranges of request numbers")

@@ -28,8 +28,8 @@ from coord_core.types import LogIndex
 
 CHUNK_BYTES_MAX = 256 * 1024
 
-#: The version of the snapshot format.  Raise it with every change that an older release would misread.  2: the header has the
-#: rolling hash.
+#: The version of the snapshot format.  Raise it with every change that the previous release would misread.  2: the header has
+#: the rolling hash.
 FORMAT = 2
 
 _MAGIC = b"COORDSM"

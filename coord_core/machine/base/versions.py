@@ -5,9 +5,9 @@ Rules:
   `SetMachineVersion`.  The code checks `CurrentEntry.version`, and never its own release.
 - The version is part of the state and of every snapshot.  It starts at VERSION_FIRST, and only rises.
 - The leader proposes a version when every member, also each learner, has reported that it knows it.  A node that doesn't know the
-  version of an entry, such as an older release that was started again, stops before it applies the entry.  Otherwise its state
-  would differ.
-- The behaviour of a version stays in the code while a supported release writes an older one, because old logs keep their effects.
+  version of an entry, such as the previous release that was started again, stops before it applies the entry.  Otherwise its
+  state would differ.
+- The behaviour of a version stays in the code, because stored logs and backups of every version keep their effects.
 
 What each version added:
 

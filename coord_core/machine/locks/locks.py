@@ -3,7 +3,7 @@
 Rules:
 - A lock exists (its name is bound) exactly while it is held or closed.  An entry that frees a lock also grants it to the first
   waiter, removes it, or closes it.  So there is no free lock with waiters.
-- *Closed* means: nobody holds the lock, and nobody gets it yet.  Either its holder released it with a quarantine; or its holder had
+- *Closed* means: nobody holds the lock, and nobody gets it yet.  Either it was released with a quarantine; or its holder had
   asked for a delay and ended without a release; or another process of its detached session may still rely on it.  A timer opens
   it in cluster time.
 - A token is the index of the entry that granted the lock.  No entry grants a lock twice.  All waiters that end in an entry leave

@@ -1,6 +1,6 @@
 """Errors for requests that need a later version of the machine than the cluster has.
 
-During a rolling upgrade, a node of the older release would stop at such an entry, and could not start again.
+During a rolling upgrade, a node of the previous release would stop at such an entry, and could not start again.
 """
 
 from collections.abc import Sequence

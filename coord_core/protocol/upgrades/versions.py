@@ -3,7 +3,7 @@
 `introduced` has the table.  Rules:
 
 - A leader proposes a command only if the machine's committed version knows all of it: then every member can apply it.
-- A field that has its default needs no version, because an older release fills in the same default.
+- A field that has its default needs no version, because a release that lacks it fills in the same default.
 - A record that is not in the table is newer than every version (`NEVER`).  So a forgotten line disables a feature, but harms no
   cluster.
 - A machine uses only the fields that its version knows (`Known`), whatever release wrote or applies the record.  The same fields
@@ -171,8 +171,8 @@ class Table:
 class Known:
     """The view that one version of the machine has of the records.
 
-    A later release can set fields that this version does not have.  The machine must ignore them, because an older release does not
-    know them.
+    A later release can set fields that this version does not have.  The machine must ignore them, because the previous release does
+    not know them.
     """
 
     __slots__ = ("_table", "_version", "lacks_part_of", "may_not_know")

@@ -49,8 +49,8 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True, gc=False, kw_only=Tru
     to: NodeId
     #: The current term of the sender.
     term: Term
-    #: The sender's free disk space, as a `storage.disk_space.SpaceLevel`.  A hung disk is reported as FULL, so that leaders of
-    #: older releases, which ignore `disk_hangs`, also send it no entries and do not transfer leadership to it.
+    #: The sender's free disk space, as a `storage.disk_space.SpaceLevel`.  A hung disk is reported as FULL, so that the leader
+    #: sends it no entries and does not transfer leadership to it.
     level: int
     free_bytes: int
     #: Version of the sender's state machine.  State hashes of different versions cannot be compared.
@@ -59,13 +59,13 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True, gc=False, kw_only=Tru
     marks: tuple[StateHash, ...] = ()
     #: From a leader: the latest state hashes on which a majority of voters agrees.
     agreed: tuple[StateHash, ...] = ()
-    #: Bytes that must be free for the level AMPLE; -1: not known (also from older releases).
+    #: Bytes that must be free for the level AMPLE; -1: not known.
     needed_bytes: int = -1
     #: The sender's disk does not answer.
     disk_hangs: bool = False
     #: If positive, the sender requests a snapshot at this index or later, to replace its diverged state (`healing`).  0 means no
-    #: request.  -1 means that the sender runs coord's first release, which neither sends nor answers such requests.
-    wants_state: int = -1
+    #: request.
+    wants_state: int = 0
     #: The sender's state machine is not loaded: it is reading its snapshot, or waiting for the leader's.
     lacks_state: bool = False
     #: From a follower: the first of its committed entries that the leader's log lacks.  0: none.  -1: not compared yet.
@@ -88,8 +88,7 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True, gc=False, kw_only=Tru
     ahead: tuple[tuple[NodeId, int, LogIndex], ...] = ()
     #: From a leader: the index of the last change of the stored access tokens.  None: it is not ready.
     access_revision: int | None = 0
-    #: None: the sender runs an earlier release.
-    has_access_file: bool | None = None
+    has_access_file: bool = False
 
 
 @dataclass(slots=True)
@@ -140,8 +139,8 @@ class ClusterHealth:
         self.committed = 0
         self.ahead: tuple[tuple[NodeId, int, LogIndex], ...] = ()
         self.lost: LostEntries | None = None
-        #: Whether the leader's release can send a snapshot to repair a diverged state; None: the leader has not reported yet.
-        self.leader_sends_state: bool | None = None
+        #: On a follower: whether its present leader has sent a report.
+        self.has_leader_report = False
         self.has_access_file = config.has_access_file
         #: The leader's `Vitals.access_revision`, also on the leader itself; None: no ready leader has reported yet.
         self.access_revision: int | None = None
@@ -237,7 +236,8 @@ class ClusterHealth:
     def role_changed(self) -> None:
         """The leader or the term has changed: send a new report."""
         self.others.clear()
-        self.leader_sends_state = self.access_revision = None
+        self.has_leader_report = False
+        self.access_revision = None
         self.ticks = self.leader_silent_ticks = 0
         self.changed()
 
@@ -278,7 +278,7 @@ class ClusterHealth:
             return False
         if self._raft.role is not RaftRole.LEADER:
             if is_leader := message.sender == self._raft.leader_id:
-                self.leader_sends_state = message.wants_state >= 0
+                self.has_leader_report = True
                 self.access_revision = message.access_revision
             return is_leader
         if message.sender not in {peer.node_id for peer in self._raft.progress()}:
@@ -288,9 +288,8 @@ class ClusterHealth:
             self.changed()
         level = SpaceLevel(min(max(message.level, SpaceLevel.AMPLE), SpaceLevel.FULL))
         space = DiskSpace(level, message.free_bytes, message.needed_bytes)
-        has_access_file = self.has_access_file if message.has_access_file is None else message.has_access_file
         self.others[message.sender] = PeerHealth(
-            space, message.disk_hangs, message.lacks_state, message.write_ms, message.disk_is_slow, has_access_file
+            space, message.disk_hangs, message.lacks_state, message.write_ms, message.disk_is_slow, message.has_access_file
         )
         return True
 

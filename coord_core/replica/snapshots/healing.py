@@ -4,8 +4,7 @@
 votes are valid, so the node goes on voting, appending and acknowledging.  But it has no state until it has a snapshot of the
 leader.  Until then it answers no client, applies no entry, and takes no snapshot.
 
-- The node requests the snapshot in its health reports, which are repeated until it arrives.  A leader of the first release does not
-  understand the request: the node waits for another leader.
+- The node requests the snapshot in its health reports, which are repeated until it arrives.
 - The snapshot must be later than all entries that the node had, because these may be wrong, too.  A leader whose last snapshot is
   older takes another.  If its log is shorter, it fills it with empty entries first.
 - If a majority has forgotten committed entries of this node's log (`log_check`), the snapshot replaces the log, too.  Until then,
@@ -56,11 +55,6 @@ class Healing:
     def is_under_way(self) -> bool:
         return self._snapshots.lacks_state
 
-    @property
-    def awaits_release(self) -> bool:
-        """Whether only a leader of a later release can help."""
-        return self.is_under_way and self._health.leader_sends_state is False
-
     def tick(self) -> None:
         if self.is_under_way:
             self._pause_ticks = max(0, self._pause_ticks - 1)
@@ -80,11 +74,6 @@ class Healing:
             return "has the leader's state, and waits until the log has caught up with it"
         if leader is None or self._raft.role is RaftRole.LEADER:
             return "waits for a leader with a valid state"
-        if self.awaits_release:
-            return (
-                f"waits for a leader with a newer release: upgrade {leader.name}, or make an upgraded node the leader (`coord "
-                "members transfer-leader NAME`)"
-            )
         return f"copies the state of {leader.name}"
 
     def _update_state_request(self) -> None:

@@ -284,7 +284,7 @@ class ClusterSearch:
 async def runs_elsewhere(settings: ConnectionSettings, recorded: Member) -> bool:
     """Return whether another process answers as this node at the client address that the log has.
 
-    It asks as a client.  A node of an older release would take the Hello of a node for a change of its own address.
+    It asks as a client.  So the other process does not handle the request as a node's report of new addresses.
     """
     credentials = settings.credentials
     try:

@@ -23,6 +23,7 @@ from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
     CLIENT,
     JOIN,
+    MACHINE_VERSION_MIN,
     PEER,
     PROTOCOL_VERSION_MAX,
     PROTOCOL_VERSION_MIN,
@@ -123,6 +124,11 @@ def check_identity(peer: PeerIdentity | None) -> PeerIdentity:
         raise InvalidRequest(f"node id {peer.node_id} or machine version {peer.machine_version} is invalid")
     if not 0 <= peer.known_version < _NUMBER_END:
         raise InvalidRequest(f"known version {peer.known_version} is invalid")
+    if peer.known_version < MACHINE_VERSION_MIN:
+        raise UnsupportedVersion(
+            f"node {peer.name!r} runs a release before 0.9.0, which cannot be in one cluster with this release: upgrade all nodes "
+            "to 0.9.0 first"
+        )
     return peer
 
 
@@ -131,7 +137,7 @@ def check_access_file(name: str, theirs: str, own: str, *, leads: bool) -> None:
 
     The error is final only if the node must be restarted anyway, and the leader says so: the others do not decide who joins.
     """
-    if own == "none" or theirs in ("", own):
+    if own in ("none", theirs):
         return
     if theirs != "none":
         raise Unavailable(f"node {name!r} cannot join, because its access file differs from this node's: copy the newer one")

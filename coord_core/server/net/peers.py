@@ -20,10 +20,8 @@ import msgspec
 
 from coord_core.config import LimitsConfig
 from coord_core.errors import Busy, CoordError, NodeRemoved, ProtocolError, Unavailable, UnsupportedVersion, error_from_wire
-from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import PEER, PeerIdentity, Refused, make_hello
-from coord_core.protocol.upgrades.versions import TABLE
 from coord_core.replica import PeerMessage
 from coord_core.server.auth.credentials import Credentials
 from coord_core.server.log_limiter import LogLimiter
@@ -175,11 +173,6 @@ class Peers:
                 # The member counts as unreachable now.  Reconnect its link: only a new connection can show that it responds again.
                 if (link := self._links.get(member.node_id)) is not None:
                     link.reconnect()
-        if process_id == "" and member.node_id not in self._incoming:
-            # A node of an earlier release does not report its process id, so the probe of the member's old address proves nothing.
-            # The old address may be an alias of the new one, and then the probe has reached the same process that claims the new
-            # address.
-            process_id = None
         self._contacts.probed(member, process_id, began_ms, now_ms())
         self._close_obsolete_connections()
 
@@ -300,7 +293,7 @@ class IncomingPeer:
             try:
                 message = decode_peer_message(payload)
             except UnsupportedVersion:
-                # Treat the message as lost: nodes repeat important messages.
+                # The peer runs a newer release.  Treat the message as lost: nodes repeat important messages.
                 continue
             if message.sender != self.peer or message.to != self._own:
                 raise ProtocolError(
@@ -326,9 +319,6 @@ class PeerLink:
         self._settings = settings
         self._on_peer_reached = reached
         self.member = member
-        # Whether the peer knows all message types.  Unknown ones must not be sent, because a node of release 0.1.0 would close the
-        # connection.
-        self._knows_all = member.machine_version >= VERSION_MAX
         self._events = events
         self._connect_now = asyncio.Event()
         # The open connection; None while the link is down.
@@ -392,8 +382,6 @@ class PeerLink:
                 self._events.unreachable(self.member.node_id)
             return
         self._overflowing = False
-        if not self._knows_all:
-            messages = [message for message in messages if TABLE.has_record(self.member.machine_version, type(message))]
         connection.transport.write(encode_peer_messages(messages))
 
     async def _run(self) -> None:

@@ -45,7 +45,7 @@ def keep_diverged_copy(
     with suppress(OSError):
         directory.mkdir(mode=0o700, exist_ok=True)
         found_s = (data_dir / SUSPECT).stat().st_mtime
-        times = _append_reason(directory / REASONS, reason.removesuffix(HEALS_WHEN_STARTED), found_s, clock())
+        times = _append_reason(directory / REASONS, reason.partition(HEALS_WHEN_STARTED)[0], found_s, clock())
     with suppress(OSError):
         if not (directory / DATABASE).exists() and fits(sum(file_size(data_dir / name) for name in (DATABASE, WAL))):
             _copy_files(data_dir, directory)

@@ -52,7 +52,7 @@ def test_locks_and_semaphores_are_listed_in_every_format(cluster: Dev, client: c
     assert [json.loads(line)["name"] for line in lines] == ["/ls/a", "/ls/b"]
     assert "/ls/a" in coord("--url", cluster.url, "locks", "ls").stdout
     found: list[str] = []
-    following: str | None = "0"
+    following: str | None = "/"
     while following is not None:
         part = ask(cluster, "locks", "ls", "/ls/", "--limit", "1", "--after", following)
         found += [row["name"] for row in part["locks"]]

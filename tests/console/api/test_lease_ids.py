@@ -38,7 +38,6 @@ async def renew_and_release(console: Browser, kind: str, lease: Lease) -> tuple[
 
 
 def unsealed(lease: Lease, **changes: object) -> Lease:
-    """Return an id as a console of release 0.3.0 creates it."""
     return msgspec.structs.replace(lease, seal=b"", **changes)
 
 
@@ -69,7 +68,8 @@ async def test_tampered_lease_id_cannot_renew_or_release_a_lease(nodes: Nodes, o
         for route, change in wrong:
             for made_up in (msgspec.structs.replace(lease, **change), unsealed(lease, **change)):
                 assert await renew_and_release(console, route, made_up) in ((410, 204), (404, 404)), (route, change)
-        assert await renew_and_release(console, kind, unsealed(lease)) == (200, 204)
+        assert await renew_and_release(console, kind, unsealed(lease)) == (410, 204)
+        assert await renew_and_release(console, kind, lease) == (200, 204)
         assert await renew_and_release(console, kind, lease) == (410, 204)
 
 
@@ -88,17 +88,8 @@ async def test_made_up_lease_id_has_no_effect_on_the_session_of_a_python_program
         assert await observer.lock("/x").is_held(grant.token)
 
 
-def test_console_of_an_earlier_release_can_decode_a_current_lease_id():
-    class Released(msgspec.Struct, array_like=True):
-        session: int
-        attachment: int
-        ttl_ms: int
-        token: int
-        subject: bytes
-
+def test_largest_lease_id_is_short_and_a_larger_number_is_refused():
     lease = Lease(2**52, 2**52, 86_400_000, 2**52 + 1, _resource_digest("lock", "/x")).sealed("cluster", "name")
-    read = msgspec.msgpack.decode(msgspec.msgpack.encode(lease), type=Released)
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(read), type=Lease) == unsealed(lease)
     assert len(lease.encode()) <= 200
     with pytest.raises(NoSuchLease):
         Lease.decode(unsealed(lease, session=2**63, attachment=2**63).encode(), "lock", "/x")

@@ -1,6 +1,5 @@
 """Each node remembers who held a lock last.  That is no part of the replicated state."""
 
-import msgspec
 import pytest
 
 from coord_core.machine.base.bounds import ENTRY_WORK_MAX, SLICE_EVERY_MS
@@ -113,8 +112,3 @@ def test_last_holder_records_are_not_part_of_the_snapshot_or_the_state_hash(log:
     twin = restored(written(log.machine))
     assert twin.query(LockInfo("/l")).last is None
     assert (twin.digest(), twin.rolling_hash) == (log.machine.digest(), log.machine.rolling_hash)
-
-
-def test_lock_state_from_an_earlier_release_decodes_without_a_last_holder():
-    older = msgspec.msgpack.encode([LockState.__struct_config__.tag, None, [], 0, None])
-    assert msgspec.msgpack.decode(older, type=LockState).last is None

@@ -11,7 +11,7 @@ from coord_core.machine import VERSION_MAX
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import ClearLostWrites
 from coord_core.protocol.locks import LockAcquire, LockRelease
-from coord_core.protocol.messages import LostEntries, PeerIdentity
+from coord_core.protocol.messages import LostEntries
 from coord_core.protocol.results import Done
 from coord_core.raft.messages import Append, InstallSnapshot
 from coord_core.replica import MessagesDropped, RoleChanged, SnapshotConfig, SnapshotOffer, StateReplaced, Vitals
@@ -23,6 +23,7 @@ from coord_core.types import NodeId
 from tests.replica.harness import TICK_MS, Driver
 from tests.replica.healers import COMPARE_INTERVAL, NO_SNAPSHOTS, HealingCluster, assert_equal
 from tests.replica.nodes import SMALL_SNAPSHOTS, Nodes
+from tests.support.identities import peer_identity
 
 
 @pytest.fixture(autouse=True)
@@ -188,7 +189,7 @@ def test_loss_of_one_applied_entry_beyond_the_stored_commit_index_is_detected(re
 
 
 def test_node_that_rejects_its_leaders_entries_is_not_up_to_date() -> None:
-    """A leader of an earlier release does not compare logs, so the node waits for another one, and stores nothing."""
+    """No health reports arrive, so the nodes cannot compare their logs.  The node waits, and stores nothing."""
     nodes = RollbackCluster(3, NO_SNAPSHOTS)
     knowing = nodes.elect()
     set_back, away = knowing % 3 + 1, (knowing + 1) % 3 + 1
@@ -323,7 +324,7 @@ class ClusterAfterLoss(RollbackCluster):
         return token
 
 
-@pytest.mark.parametrize("version", [VERSION_MAX, 3], ids=["this release", "with an older release"])
+@pytest.mark.parametrize("version", [VERSION_MAX, 3], ids=["newest machine version", "at an old machine version"])
 @pytest.mark.parametrize("later", [0, 7])
 def test_no_fencing_token_is_reused_after_the_first_loss_report(monkeypatch: pytest.MonkeyPatch, version: int, later: int) -> None:
     """All nodes crash some turns after the report, and the node that had the writes stays down."""
@@ -492,7 +493,7 @@ def test_lost_entries_are_detected_if_forked_logs_start_a_term_identically(
 @pytest.mark.quick(2)
 @pytest.mark.parametrize("snapshots", [SMALL_SNAPSHOTS, NO_SNAPSHOTS], ids=["snapshots", "no snapshots"])
 @pytest.mark.parametrize(
-    ("alike", "later", "version"), [(0, 0, VERSION_MAX), (1, 2, 3)], ids=["no command yet", "with an older release"]
+    ("alike", "later", "version"), [(0, 0, VERSION_MAX), (1, 2, 3)], ids=["no command yet", "at an old machine version"]
 )
 def test_committed_entries_beyond_the_end_of_the_leaders_log_are_reported_as_lost(
     snapshots: SnapshotConfig, alike: int, later: int, version: int
@@ -519,7 +520,7 @@ def test_lost_entries_are_detected_if_a_term_does_not_start_with_a_command(snaps
                 replica._raft.propose([b""] * 2 * SEARCHED_MAX)
             else:
                 moved = before.members[self.others[0] - 1]
-                replica.join(PeerIdentity(moved.name, moved.incarnation, "new:1", "new:2", moved.node_id, False, VERSION_MAX))
+                replica.join(peer_identity(moved.name, moved.incarnation, "new:1", "new:2", moved.node_id, False, VERSION_MAX))
             self.wait(lambda: replica.status().applied_index > before.last_index)
 
     nodes = DelayedFirstCommand(snapshots, 1, 2, 4)

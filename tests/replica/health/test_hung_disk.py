@@ -263,8 +263,8 @@ def test_node_with_a_hung_disk_does_not_campaign():
     assert cluster.replicas[hung].status().term == term + 1, "it follows"
 
 
-def test_hung_disk_is_also_reported_as_full_for_leaders_of_earlier_releases():
-    """It knows nothing of `disk_hangs`; so it sends no entries there, and does not hand over to it."""
+def test_hung_disk_is_also_reported_as_full():
+    """So the leader sends no entries there, and does not hand over to it."""
     cluster = Cluster()
     hung = cluster.others[0]
     cluster.stuck_disks.add(hung)

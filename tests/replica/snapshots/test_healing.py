@@ -6,7 +6,7 @@ import pytest
 from coord_core.machine import Machine
 from coord_core.protocol.topics import TopicCreate, TopicPublish
 from coord_core.raft.refusals import TransferRefused
-from coord_core.replica import PeerMessage, RoleChanged, SnapshotConfig, SnapshotInstalled, StateReplaced, Vitals
+from coord_core.replica import RoleChanged, SnapshotConfig, SnapshotInstalled, StateReplaced, Vitals
 from coord_core.replica.snapshot_transfer import SnapshotOffer
 from coord_core.replica.snapshots.healing import PAUSE_MS, PAUSE_MS_MAX, pause_ms
 from coord_core.storage.api import WrongState
@@ -168,37 +168,6 @@ def test_records_of_topics_are_fetched_again_after_healing() -> None:
     nodes.advance(2_000)
     right, healed = (nodes.disks[node].read_records(topic, 0, 100, 1 << 20) for node in (leader, wrong))
     assert [record.payload for record in healed] == [b"%d" % number for number in range(30)] == [record.payload for record in right]
-
-
-def test_node_reports_that_a_leader_of_the_first_release_cannot_heal_it() -> None:
-    """That leader ignores the request.  The node reports this, and asks the next leader."""
-    nodes = HealingCluster()
-    old = nodes.elect()
-    wrong = old % 3 + 1
-    nodes.load(30)
-    nodes.flip_bit(wrong)
-
-    def of_the_first_release(message: Vitals) -> Vitals:
-        """Return the report as a node of the first release reads or writes it."""
-        return msgspec.structs.replace(message, wants_state=-1)
-
-    deliver = nodes.deliver
-
-    def delivered(sender: int, message: PeerMessage) -> None:
-        deliver(sender, of_the_first_release(message) if isinstance(message, Vitals) and old in (sender, message.to) else message)
-
-    nodes.deliver = delivered  # type: ignore[method-assign]
-    nodes.load(2 * COMPARE_INTERVAL)
-    nodes.advance(3_000)
-    assert nodes.found == [wrong]
-    assert nodes.replicas[wrong].status().healing == (
-        f"waits for a leader with a newer release: upgrade n{old}, or make an upgraded node the leader "
-        "(`coord members transfer-leader NAME`)"
-    )
-    nodes.cut.add(old)
-    nodes.heal(wrong)
-    nodes.cut.discard(old)
-    assert_equal(nodes)
 
 
 @pytest.mark.more

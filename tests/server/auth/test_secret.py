@@ -31,12 +31,13 @@ from coord_core.config.pem import ignore_invalid_server_names, load_from_memory
 from coord_core.config.secret import server_name
 from coord_core.errors import AuthenticationFailed, PermissionDenied, Unavailable
 from coord_core.health.verdict import judge
-from coord_core.protocol.messages import PeerIdentity, Refused, Welcome
+from coord_core.protocol.messages import Refused, Welcome
 from coord_core.server.auth import credential_reloader
 from coord_core.server.auth.audit import AuditRecord
 from coord_core.server.auth.credentials import Credentials
 from coord_core.server.net import peers
 from tests.support.authority import Authority
+from tests.support.identities import peer_identity
 from tests.support.servers import TIMEOUT_S, Nodes, RawClient, hello, install
 from tests.support.tiers import slow
 from tests.support.waiting import until_async
@@ -147,7 +148,7 @@ async def test_program_with_the_url_cannot_join_as_a_node(nodes: Nodes, ports: d
         try:
             caller = await dial(node.peer_address, **tls)
             next_message = await caller.greet(
-                hello(role=role, token=token, peer=PeerIdentity("n2", "x", "127.0.0.1:1", "127.0.0.1:1"))
+                hello(role=role, token=token, peer=peer_identity("n2", "x", "127.0.0.1:1", "127.0.0.1:1"))
             )
         except OSError:
             return None

@@ -20,7 +20,7 @@ def entry(name, left_ms, role="use", age_ms=100 * DAY, **more):
 
 
 def notices(stored, in_file=(), viewer=FULL_RIGHTS):
-    """The leader runs an earlier release, and two followers report the same."""
+    """The leader reports no expiries, and two followers report the same."""
     expiring = TokenExpiries(stored, in_file).expiring(NOW, viewer)
     nodes = [
         NodeReport(name, NodeStatus(0, "c", name, role, 1, "n1", 1, 1, 1, 0, (), "", _expiring_tokens=known), None)

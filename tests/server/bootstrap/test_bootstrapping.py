@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 
 from coord_core.errors import CoordError, InvalidConfig, InvalidRequest, StorageFailed, Unavailable, WrongCluster
-from coord_core.protocol.messages import PeerIdentity, Refused, Welcome
+from coord_core.protocol.messages import Refused, Welcome
 from coord_core.server.bootstrap import new_node
 from coord_core.server.server import Server
 from coord_core.storage.sqlite.sqlite import SqliteStorage
+from tests.support.identities import peer_identity
 from tests.support.servers import TIMEOUT_S, FailingStorage, Nodes, RawClient, hello
 from tests.support.waiting import until_async
 
@@ -105,7 +106,7 @@ async def test_joiner_killed_before_the_response_retries_with_the_same_incarnati
     incarnation = (path / "incarnation").read_text()
     await nodes.stop("n2")
     # Simulate the lost request: the cluster is formed with this incarnation, but the node never gets the response.
-    caller = PeerIdentity("n2", incarnation.strip(), second.peer_address, second.client_address)
+    caller = peer_identity("n2", incarnation.strip(), second.peer_address, second.client_address)
     client = await RawClient.dial(first.peer_address)
     assert isinstance(await client.greet(hello(role="join", peer=caller)), Welcome)
     assert await client.payload() is not None

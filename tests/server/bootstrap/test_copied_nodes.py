@@ -12,12 +12,13 @@ from coord_core.errors import Unavailable, WrongCluster
 from coord_core.health.verdict import FindingKind, judge_own
 from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import PeerIdentity, Welcome
+from coord_core.protocol.messages import Welcome
 from coord_core.server import disk_node
 from coord_core.server.net import peers
 from tests.server.membership import NAMES, write
 from tests.support.authority import Authority
 from tests.support.copied_cluster import addresses_are_known, copies, copy_cluster, start
+from tests.support.identities import peer_identity
 from tests.support.servers import TIMEOUT_S, Nodes, RawClient, hello
 from tests.support.waiting import until_async
 
@@ -140,7 +141,7 @@ async def test_original_node_reclaims_its_membership_from_a_clone(nodes: Nodes, 
     original = next(server for server in nodes.running.values() if server is not leader)
     member: Member = next(each for each in leader.status().members if each.name == original.config.name)
     nowhere = nodes._free_address()
-    copy = PeerIdentity(
+    copy = peer_identity(
         member.name, member.incarnation, nowhere, nowhere, member.node_id, machine_version=VERSION_MAX, process_id="copy"
     )
     connect = peers.connect_to_member
@@ -166,16 +167,16 @@ async def test_original_node_reclaims_its_membership_from_a_clone(nodes: Nodes, 
 
 
 @pytest.mark.more
-async def test_node_corrects_a_wrong_address_accepted_by_an_older_peer(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An older release accepts every caller's address at once, and keeps the connection of the original open."""
+async def test_node_corrects_a_wrong_address_that_a_peer_has_accepted(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peer has a wrong address for the node, and keeps the connection of the original open."""
     first, second, _ = await nodes.cluster(*NAMES)
-    older: Any = first._member_node
-    member = older._known_peers.members[second.status().members[1].node_id]
-    await until_async(lambda: member.node_id in older._peers._incoming, "the connection of the original")
-    monkeypatch.setattr(older._known_peers, "still_accepts", lambda *_: True)
-    older._known_peers.expect(msgspec.structs.replace(member, peer_address=nodes._free_address()))
-    older._peers.set_members(older._known_peers.everyone())
-    await until_async(lambda: older._peers._links[member.node_id].member == member, "the address of the original")
+    peer: Any = first._member_node
+    member = peer._known_peers.members[second.status().members[1].node_id]
+    await until_async(lambda: member.node_id in peer._peers._incoming, "the connection of the original")
+    monkeypatch.setattr(peer._known_peers, "still_accepts", lambda *_: True)
+    peer._known_peers.expect(msgspec.structs.replace(member, peer_address=nodes._free_address()))
+    peer._peers.set_members(peer._known_peers.everyone())
+    await until_async(lambda: peer._peers._links[member.node_id].member == member, "the address of the original")
 
 
 async def test_node_whose_old_address_still_reaches_it_is_not_treated_as_a_copy(nodes: Nodes) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from coord_core.config import LimitsConfig, ServerConfig
 from coord_core.errors import InvalidConfig
-from coord_core.protocol.messages import JOIN, GetStatus, PeerIdentity, Refused, Welcome, make_hello
+from coord_core.protocol.messages import JOIN, GetStatus, Refused, Welcome, make_hello
 from coord_core.server.auth.credentials import Credentials
 from coord_core.server.bootstrap import joining
 from coord_core.server.bootstrap.joining import ClusterSearch
@@ -18,11 +18,12 @@ from coord_core.server.net.peers import ConnectionSettings
 from coord_core.wire.codec import encode_messages
 from coord_core.wire.frames import encode_frame
 from coord_core.wire.greeting import OutgoingConnection
+from tests.support.identities import peer_identity
 from tests.support.servers import Nodes, RawClient
 from tests.support.waiting import until_async
 
 SETTINGS = ConnectionSettings(
-    "", PeerIdentity("n2", "a life", "127.0.0.1:2", "127.0.0.1:2"), Credentials(ServerConfig()), LimitsConfig()
+    "", peer_identity("n2", "a life", "127.0.0.1:2", "127.0.0.1:2"), Credentials(ServerConfig()), LimitsConfig()
 )
 
 
@@ -56,7 +57,7 @@ async def test_node_that_cannot_join_logs_it_again_as_a_warning(caplog: pytest.L
 async def test_member_logs_that_it_could_not_report_its_addresses(caplog: pytest.LogCaptureFixture) -> None:
     """The node joined long ago, so the log must not point to its settings for joining."""
     caplog.set_level(logging.INFO, "coord.server")
-    own = PeerIdentity("n2", "a life", "127.0.0.1:2", "127.0.0.1:2", node_id=2)
+    own = peer_identity("n2", "a life", "127.0.0.1:2", "127.0.0.1:2", node_id=2)
     await search_in_vain(replace(SETTINGS, own=own), caplog)
     assert "node n2 has not reported its addresses yet, and tries again: 127.0.0.1:1: " in caplog.text
     assert "to join" not in caplog.text
@@ -102,7 +103,7 @@ async def test_node_whose_only_join_address_is_its_own_reports_that(nodes: Nodes
 async def test_joining_node_that_sends_a_message_after_its_hello_is_disconnected(nodes: Nodes) -> None:
     first = await nodes.start("n1", init=True, founders=("n1", "n2", "n3"))
     caller = await RawClient.dial(first.peer_address)
-    identity = PeerIdentity("n2", "life of n2", "127.0.0.1:1", "127.0.0.1:1")
+    identity = peer_identity("n2", "life of n2", "127.0.0.1:1", "127.0.0.1:1")
     assert isinstance(await caller.greet(make_hello(JOIN, "", peer=identity)), Welcome)
     caller.send_message(GetStatus(1))
     assert "must not send anything after its Hello" in (await caller.next_message()).message

@@ -11,13 +11,14 @@ import coord_core
 from coord_core.config import SnapshotsConfig
 from coord_core.errors import Busy, InvalidRequest, NodeRemoved, WrongCluster
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
-from coord_core.protocol.messages import Administer, PeerIdentity, Redirect, Reply
+from coord_core.protocol.messages import Administer, Redirect, Reply
 from coord_core.protocol.results import Done, Failed
 from coord_core.protocol.unions import Result
 from coord_core.protocol.values import ValueSet, ValueWritten
 from coord_core.server.server import Server
 from coord_core.types import NodeId
 from tests.server.membership import NAMES, all_vote, ask, id_of, votes, write
+from tests.support.identities import peer_identity
 from tests.support.servers import Nodes, RawClient, call
 from tests.support.waiting import until_async
 
@@ -249,7 +250,7 @@ async def test_node_that_returns_to_its_old_address_is_reached_there(nodes: Node
 
     def is_misled() -> bool:
         with contextlib.suppress(Busy):
-            hearer._handle_join_request(PeerIdentity(name, known.incarnation, "127.0.0.1:1", known.client_address, known.node_id))
+            hearer._handle_join_request(peer_identity(name, known.incarnation, "127.0.0.1:1", known.client_address, known.node_id))
         return hearer._peers._links[known.node_id].member != known
 
     await until_async(is_misled, "the wrong address")

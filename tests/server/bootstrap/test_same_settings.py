@@ -12,12 +12,13 @@ import pytest
 
 from coord_core.errors import CoordError, NodeRemoved, StorageFailed, WrongCluster
 from coord_core.protocol.administration import RemoveMember
-from coord_core.protocol.messages import PeerIdentity, Refused
+from coord_core.protocol.messages import Refused
 from coord_core.protocol.results import Done
 from coord_core.server.bootstrap import joining, new_node
 from coord_core.server.ports import reserve
 from coord_core.server.server import Server
 from tests.server.membership import all_vote, ask, id_of
+from tests.support.identities import peer_identity
 from tests.support.servers import TIMEOUT_S, FailingStorage, Nodes, RawClient, hello
 from tests.support.waiting import until_async
 
@@ -237,7 +238,7 @@ async def test_connection_from_an_unrelated_cluster_does_not_prevent_bootstrap(i
     await stranger.wait_formed()
     identical.running.pop("x1")
     (first,) = await identical.start_all("n1")
-    caller = PeerIdentity("x1", "a life", stranger.peer_address, stranger.client_address, 1)
+    caller = peer_identity("x1", "a life", stranger.peer_address, stranger.client_address, 1)
     client = await RawClient.dial(first.peer_address)
     refused = await client.greet(hello(role="peer", cluster_id=stranger.status().cluster_id, peer=caller))
     assert isinstance(refused, Refused)
@@ -256,7 +257,7 @@ async def test_members_of_an_existing_cluster_do_not_help_bootstrap_a_new_one(
     for number, name in enumerate(NAMES[1:], start=2):
         address = identical.settings["join"][number - 1]
         client = await RawClient.dial(first.peer_address)
-        member = PeerIdentity(name, f"the life of {name}", address, address, number)
+        member = peer_identity(name, f"the life of {name}", address, address, number)
         refused = await client.greet(hello(role="join", cluster_id="an older cluster", peer=member))
         assert isinstance(refused, Refused), "it takes a member for a founder"
         assert refused.code == "Unavailable"

@@ -23,7 +23,6 @@ from coord_core.protocol.messages import (
     KeepAlive,
     KeptAlive,
     NodeStatus,
-    PeerIdentity,
     Redirect,
     Refused,
     Reply,
@@ -39,6 +38,7 @@ from coord_core.server.samples import KEPT_MAX
 from coord_core.server.server import Server
 from coord_core.wire import codec
 from coord_core.wire.frames import encode_frame
+from tests.support.identities import peer_identity
 from tests.support.servers import OWNER, TIMEOUT_S, Nodes, RawClient, call, hello
 from tests.support.waiting import until_async
 
@@ -119,7 +119,7 @@ BAD_HELLOS = {
     "an unknown role": (hello(role="king"), "ProtocolError", "there is no role 'king'"),
     "a peer that does not say who it is": (hello(role="peer"), "ProtocolError", "must send its identity"),
     "a peer that is no member": (
-        hello(role="peer", cluster_id="", peer=PeerIdentity("n9", "x", "h:1", "h:2", 9)),
+        hello(role="peer", cluster_id="", peer=peer_identity("n9", "x", "h:1", "h:2", 9)),
         "ProtocolError",
         "must send its identity and its cluster",
     ),
@@ -292,7 +292,7 @@ async def test_clients_and_joiners_do_not_get_the_incarnations_of_members(node: 
     client.send_message(GetStatus(1))
     status = await client.next_message()
     join_request = await RawClient.dial(node.peer_address)
-    as_founder = await join_request.greet(hello(role="join", peer=PeerIdentity("n1", "x", "h:1", "h:2")))
+    as_founder = await join_request.greet(hello(role="join", peer=peer_identity("n1", "x", "h:1", "h:2")))
     assert isinstance(welcome, Welcome)
     assert isinstance(status, NodeStatus)
     assert isinstance(as_founder, Refused)
@@ -553,7 +553,7 @@ def test_hello_message_of_the_test_helpers_equals_that_of_real_clients() -> None
 async def test_node_with_an_invalid_identity_is_refused(nodes: Nodes, role: str, fields: dict[str, Any], words: str) -> None:
     """A node's identity is stored in every node's log.  The refusal is short, and other connections are not affected."""
     [server] = await nodes.cluster("n1")
-    peer = msgspec.structs.replace(PeerIdentity("n4", "life", "h:1", "h:2", 9), **fields)
+    peer = msgspec.structs.replace(peer_identity("n4", "life", "h:1", "h:2", 9), **fields)
     client = await RawClient.dial(server.peer_address)
     refused = await client.greet(hello(role=role, cluster_id=server.status().cluster_id, peer=peer))
     assert isinstance(refused, Refused)

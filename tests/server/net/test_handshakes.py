@@ -12,11 +12,12 @@ import pytest
 import coord_core
 from coord_core.errors import CoordError
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import MAGIC, Hello, PeerIdentity, Welcome
+from coord_core.protocol.messages import MAGIC, Hello, Refused, Welcome
 from coord_core.server.server import Server
 from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser, encode_frame
-from tests.support.servers import Nodes
+from tests.support.identities import peer_identity
+from tests.support.servers import Nodes, RawClient
 
 TOKEN = "s3cret"
 TRIES = 400
@@ -29,7 +30,7 @@ def random_hello(rng: random.Random, cluster_id: str, members: tuple[Member, ...
     """
     known = rng.choice(members)
     is_secret = token == TOKEN
-    peer = PeerIdentity(
+    peer = peer_identity(
         rng.choice((known.name, known.name, "n9", "")),
         "another life" if is_secret else rng.choice((known.incarnation, known.incarnation, "another life")),
         rng.choice((known.peer_address, "127.0.0.1:1", "nowhere")),
@@ -107,13 +108,22 @@ async def test_random_handshakes_do_not_disturb_a_node(nodes: Nodes, token: str,
         assert servers[0].status().members == status.members
 
 
-@pytest.mark.parametrize("release", ["older", "newer"])
-def test_the_hello_of_another_release_is_understood(release: str) -> None:
-    """Nodes of two releases work in one cluster: what the other side does not send has its default, and what is new is left out."""
-    peer = PeerIdentity("n1", "a life", "h:1", "h:2", 1, False, 2, 2)
-    said = msgspec.msgpack.decode(codec.encode(Hello(1, 1, "peer", "cluster", TOKEN, peer)))
-    if release == "newer":
-        said = [*said[:6], [*said[6], "new"], *said[7:], "new"]
-    else:
-        said, peer = [*said[:6], said[6][:5]], PeerIdentity("n1", "a life", "h:1", "h:2", 1)
-    assert codec.decode_client(msgspec.msgpack.encode(said)) == Hello(1, 1, "peer", "cluster", TOKEN, peer)
+def test_hello_of_a_newer_release_is_understood() -> None:
+    """Nodes of two releases work in one cluster, so a node ignores the fields that it does not know."""
+    sent = Hello(1, 1, "peer", "cluster", TOKEN, peer_identity("n1", "a life", "h:1", "h:2", 1))
+    said = msgspec.msgpack.decode(codec.encode(sent))
+    said = [*said[:6], [*said[6], "new"], *said[7:], "new"]
+    assert codec.decode_client(msgspec.msgpack.encode(said)) == sent
+
+
+@pytest.mark.parametrize("role", ["peer", "join"])
+@pytest.mark.parametrize("known_version", [0, 5])
+async def test_node_that_does_not_know_machine_version_6_is_refused(nodes: Nodes, role: str, known_version: int) -> None:
+    """0: its release does not report what it knows."""
+    (server,) = await nodes.cluster("n1")
+    peer = peer_identity("n2", "a life", "h:1", "h:2", 2, known_version=known_version)
+    client = await RawClient.dial(server.peer_address)
+    refusal = await client.greet(Hello(1, 1, role, "", "", peer))
+    await client.close()
+    assert isinstance(refusal, Refused)
+    assert "upgrade all nodes to 0.9.0 first" in refusal.message

@@ -30,6 +30,7 @@ from coord_core.storage.snapshots import SnapshotInfo
 from coord_core.types import LogIndex, NodeId, Term
 from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser, encode_frame
+from tests.support.identities import peer_identity
 from tests.support.servers import Nodes, RawClient, hello
 from tests.support.waiting import until_async
 
@@ -91,7 +92,7 @@ async def cluster_without_n3(nodes: Nodes) -> tuple[Server, Member, str]:
 
 def identity(member: Member, **changes: Any) -> PeerIdentity:
     fields = {"name": member.name, "incarnation": member.incarnation, "node_id": int(member.node_id), **changes}
-    return PeerIdentity(fields["name"], fields["incarnation"], member.peer_address, member.client_address, fields["node_id"])
+    return peer_identity(fields["name"], fields["incarnation"], member.peer_address, member.client_address, fields["node_id"])
 
 
 async def call_as(server: Server, member: Member, cluster_id: str) -> RawClient:
@@ -278,7 +279,7 @@ async def fake() -> AsyncIterator[tuple[FakePeer, Peers, Recorder]]:
     """A fake peer, the links to it, and the recorder of their events."""
     fake_peer, recorder = FakePeer(), Recorder()
     member = await fake_peer.listen()
-    own = PeerIdentity("n1", "life of n1", "h:1", "h:2", 1)
+    own = peer_identity("n1", "life of n1", "h:1", "h:2", 1)
     settings = ConnectionSettings("c" * 32, own, Credentials(ServerConfig()), LimitsConfig(peer_unsent_bytes_max=1_000_000))
     known = KnownPeers((Member(NodeId(1), "n1", "h:1", "h:2", "x"), member), LogIndex(2))
     links = Peers(settings, known.everyone(), recorder, lambda _: None, known)

@@ -20,13 +20,14 @@ from cryptography import x509
 from coord_core import connect_async
 from coord_core.config import ServerConfig, TlsConfig, file_errors
 from coord_core.errors import InvalidConfig
-from coord_core.protocol.messages import MAGIC, PeerIdentity, Refused, Welcome
+from coord_core.protocol.messages import MAGIC, Refused, Welcome
 from coord_core.server.monitoring import monitor
 from coord_core.server.net.connections import READ_BYTES_MAX
 from coord_core.server.server import Server
 from coord_core.wire import codec
 from coord_core.wire.frames import encode_frame
 from tests.support.authority import Authority
+from tests.support.identities import peer_identity
 from tests.support.servers import Nodes, RawClient, hello
 from tests.support.waiting import until_async
 
@@ -143,7 +144,7 @@ async def test_peer_without_a_certificate_is_refused(nodes: Nodes, authority: Au
     context = ssl.create_default_context(cafile=str(authority.file))
     for role in ("peer", "join"):
         client = await RawClient.dial(first.peer_address, ssl=context)
-        heard = await client.greet(hello(role=role, token="s3cret", peer=PeerIdentity("n2", "x", "h:1", "h:2", 2)))
+        heard = await client.greet(hello(role=role, token="s3cret", peer=peer_identity("n2", "x", "h:1", "h:2", 2)))
         assert isinstance(heard, Refused)
         assert (heard.code, "need a certificate" in heard.message) == ("AuthenticationFailed", True)
 

@@ -20,7 +20,7 @@ from coord_core.config import ServerConfig
 from coord_core.errors import InvalidRequest, LostTail, StorageFailed, Unavailable
 from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import STANDBY, Ask, Follow, PeerIdentity, Redirect, Refused, Welcome, make_hello
+from coord_core.protocol.messages import STANDBY, Ask, Follow, Redirect, Refused, Welcome, make_hello
 from coord_core.protocol.values import ValueGet
 from coord_core.replica import replica as replica_module
 from coord_core.replica import standby_state
@@ -32,6 +32,7 @@ from coord_core.server.storage_thread import StorageThread
 from coord_core.storage.shared import Ownership
 from tests.simulator.disks.shared_memory import SharedMemory, SharedMemoryStorage
 from tests.support.authority import Authority
+from tests.support.identities import peer_identity
 from tests.support.servers import Nodes, RawClient, hello, install
 from tests.support.waiting import until_async
 
@@ -104,7 +105,7 @@ async def test_standby_that_sends_a_message_after_its_hello_is_disconnected(node
     await nodes.start("a")
     owner = await nodes.owner()
     caller = await RawClient.dial(owner.peer_address)
-    identity = PeerIdentity("b", "life of b", "127.0.0.1:1", "127.0.0.1:1")
+    identity = peer_identity("b", "life of b", "127.0.0.1:1", "127.0.0.1:1")
     assert isinstance(await caller.greet(make_hello(STANDBY, owner.status().cluster_id, peer=identity)), Welcome)
     caller.send_message(Ask(1, ValueGet("/x")))
     while not isinstance(refused := await caller.next_message(), Refused | None):
@@ -198,7 +199,9 @@ async def test_cluster_stays_at_the_newest_state_machine_version_that_all_standb
     await until_async(lambda: server.progress().leads and server.status().machine_version == VERSION_MAX, "the new version")
 
     standbys = Standbys(Member(OWNER_ID, "a", "h:1", "h:1", "", 3), lambda: None)
-    connections = [standbys.accept(Mock(), PeerIdentity(f"b{version}", "x", "h:2", "h:2", 0, False, version)) for version in (2, 4)]
+    connections = [
+        standbys.accept(Mock(), peer_identity(f"b{version}", "x", "h:2", "h:2", 0, False, version)) for version in (2, 4)
+    ]
     assert standbys.machine_version() == 2
     connections[0].lost(by_other_side=True)
     assert standbys.machine_version() == 3

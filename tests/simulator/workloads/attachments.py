@@ -57,7 +57,6 @@ class ProcessFamily:
         self._children = 0
         # The id under which the last child process has joined its parent's session; None until it has connected.
         self._attachment_id: AttachmentId | None = None
-        parent.is_old = habits.revocations and parent.name == "c2"
         parent.on_start = self._start_workers
         parent.on_event = self._on_parent_event
 
@@ -136,7 +135,6 @@ class ProcessFamily:
         self._children += 1
         self._attachment_id = None
         child = self.child = self._spawn(self.parent, f"{self.parent.name}.{self._children}", session_id)
-        child.is_old = self.parent.is_old
         child.on_event = lambda: self._on_child_event(child)
         child.start()
         self._child_workers = [Worker(child, self._shared_records, self._habits, self._rng)]

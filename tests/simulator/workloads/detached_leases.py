@@ -1,7 +1,7 @@
 """Processes that work under the lock, the permit or the leadership of a detached session that they do not have.
 
 Two jobs compete for a resource.  Their `Taker`s open the job's session, ask for the resource, and soon leave it again: they hand it
-off, close it, or die.  Release 0.4.0 renews a session in this way.  Some takers start a later attempt.
+off, close it, or die.  Some takers start a later attempt.
 
 `Worker`s look up the holder and extend its session with the real `AsyncDetachedLease`.  A worker that has to stop may take its
 time, so it counts as a holder until it ends its lease, or until that runs out.  An `Operator` takes the resource away in each way.

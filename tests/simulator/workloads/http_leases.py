@@ -189,16 +189,13 @@ class Holding:
 
     def _renew_or_release(self, lease: Lease) -> None:
         kind, path = self._claim.kind, self._claim.path
-        if self._rng.random() < 0.2:
-            # A console of release 0.3.0 returns leases without a seal, so simulate that.
-            lease = msgspec.structs.replace(lease, seal=b"")
         self._renewals -= 1
         if self._renewals >= 0 and not self._http.shared_records.is_finishing:
             renewed = partial(self._on_renewed, lease, self._now_s())
             self._http.request(lambda leases: leases.renew(lease, kind, path, leases.clock()), renewed)
         elif self._rng.random() < 0.7:
             self._http.shared_records.beliefs.ends(path, lease.token, self._name)
-            self._http.request(lambda leases: leases.release(lease, kind, path), lambda _: self._ended())
+            self._http.request(lambda leases: leases.release(lease, path), lambda _: self._ended())
         else:
             self._ended()  # The program does not release the lease, and keeps working until the lease expires.
 
@@ -278,7 +275,7 @@ class HttpLeases:
                 raise Violation(f"{made_up} was renewed, but the lease is {lease}")
 
         self.request(lambda leases: leases.renew(made_up, claim.kind, claim.path, leases.clock()), renewed)
-        self.request(lambda leases: leases.release(made_up, claim.kind, claim.path), lambda _: None)
+        self.request(lambda leases: leases.release(made_up, claim.path), lambda _: None)
 
     def held(self, query: Callable[[Query], Answer]) -> list[str]:
         """Return the resources that are still in use."""

@@ -193,7 +193,7 @@ class StreamWorker:
         member = outcome.member
         self._process.log_event(f"is member {member} of {path}, told to all but {outcome.unacknowledged}")
         self.doing = f"is member {member} of {path}"
-        # Clients of earlier releases subscribe to all changes.
+        # Some members subscribe to all changes.
         self._follow_subscription(member, member, _ignore_item, only_own=member % 3 > 0)
         self._schedule_end(lambda: self._end_activity(f"leave {path}", GroupLeave(path, member)))
         before = self._shared_records.members.get(path)

@@ -266,12 +266,9 @@ def _check_access_token(facts: Facts) -> Iterator[CheckResult]:
         yield from (Finding(f"{shown_address(report.address)} {OTHER_TOKEN}") for report in refusing)
         errors = [report.error for report in facts.cluster.nodes if report not in refusing]
         yield from (Finding(error.message) for error in errors if isinstance(error, AuthenticationFailed))
-    known = next((status for status in facts.cluster.answered if status.token_name), None)
-    if known is None:
-        # The nodes accepted the access token, but run an earlier release, which does not report the token's name.
-        if facts.cluster.answered:
-            yield Passed("accepted")
+    if not facts.cluster.answered:
         return
+    known = facts.cluster.answered[0]
     namespaces, own = known.token_namespaces, facts.url.namespace
     if namespaces and not covering(namespaces)(own):
         what = f"the token {known.token_name!r} is for {', '.join(namespaces)}, but the URL's namespace is {own or '/'}"

@@ -191,7 +191,7 @@ class Survey:
         endpoint.report = await ask_node(endpoint.address, self._tokens, self._tls, self._limit_s)
         ended = time.time()
         status = endpoint.report.status
-        if status is not None and status.clock_ms >= 0:
+        if status is not None:
             clock = status.clock_ms / 1000
             # The node read its clock at some time between `began` and `ended`.
             endpoint.clock_ahead_s = clock - ended if clock > ended else min(clock - began, 0.0)

@@ -112,7 +112,7 @@ class EtcdStorage(OwnerCalls):
         return self._try_once(self._read_ownership)
 
     def _read_ownership(self) -> Ownership:
-        # Use a plain read, because older releases of etcd refuse every transaction when the quota is used up.
+        # Use a plain read, because some versions of etcd refuse every transaction when the quota is used up.
         found = {each.key: each for each in self._observer.range(*self._keys.state).kvs}
         owner, beat, founding = (found.get(key) for key in (self._keys.owner, self._keys.beat, self._keys.founding))
         number = int(beat.value) if beat else 0

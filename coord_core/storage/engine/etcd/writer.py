@@ -84,8 +84,8 @@ class EtcdWriter:
     def confirm(self) -> None:
         """The read barrier: return if this node owns the storage after the call.
 
-        A plain read, because older releases refuse every transaction when the quota is used up.  Whether the etcd has lost writes
-        is checked with each new connection (`health`).
+        A plain read, because some versions of etcd refuse every transaction when the quota is used up.  Whether the etcd has lost
+        writes is checked with each new connection (`health`).
         """
         found = self._link.range(self._keys.owner, keys_only=True).kvs
         if [each.mod_revision for each in found] != [self._epoch]:

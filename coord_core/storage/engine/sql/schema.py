@@ -1,7 +1,7 @@
 """Creates the tables in a database, or migrates them.
 
 A node does that when it starts, and the owner may still run the previous release.  So a migration must keep everything that the
-previous release uses.  A node of an older release does not start on newer tables.
+previous release uses.  A node does not start on tables that are newer than its release.
 """
 
 import sqlalchemy as sa
