@@ -11,6 +11,8 @@ import re
 import shlex
 from contextlib import suppress
 
+from humanize import precisedelta
+
 #: Control characters, line separators, bidirectional marks, and lone surrogates, which cannot be encoded.  Other invisible
 #: characters stay, because emoji and some languages need them.
 _UNSAFE_CHARACTERS = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
@@ -18,6 +20,10 @@ _UNSAFE_CHARACTERS = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u2
 _NUMBER = r"\d+(?:\.\d+)?"
 _DURATION_PART = re.compile(rf"({_NUMBER})\s*(ms|s|m|h|d)\s*")
 _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+#: For durations from this many seconds: the smallest unit to show, and the format of its number.
+_PRECISIONS = ((2 * 86_400, "hours", "%.0f"), (3_600, "minutes", "%.0f"), (10, "seconds", "%.0f"), (1, "seconds", "%.1f"))
+#: humanize subtracts a duration from today's date, which overflows at about 2,000 years.
+_CENTURY_S = 36_525 * 86_400
 
 
 def escaped(text: str) -> str:
@@ -83,15 +89,13 @@ def parse_duration(text: str) -> float:
 
 
 def show_duration(seconds: float) -> str:
-    """Return `seconds` as text in at most two units: `0.4 s`, `12 s`, `1 m`, `3 m 5 s`, `2 h 10 m`."""
-    if seconds < 10:
-        return f"{seconds:.1f}".removesuffix(".0") + " s"
-    whole = round(seconds)
-    if whole < 60:
-        return f"{whole} s"
-    if whole < 3600:
-        return f"{whole // 60} m {whole % 60} s".removesuffix(" 0 s")
-    return f"{whole // 3600} h {whole % 3600 // 60} m".removesuffix(" 0 m")
+    """Return `seconds` for people: `400 milliseconds`, `1.5 seconds`, `1 hour and 59 minutes`.  A negative duration counts as 0."""
+    if seconds <= 0:
+        return "0 seconds"
+    if seconds > _CENTURY_S:
+        return "more than 100 years"
+    _, unit, number = next((each for each in _PRECISIONS if seconds >= each[0]), (0, "milliseconds", "%.0f"))
+    return precisedelta(seconds, minimum_unit=unit, suppress=("months", "years"), format=number)
 
 
 def user_name(user: int) -> str:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from starlette.requests import Request
 
 from coord_core.cli import main
-from coord_core.cli.durations import DURATION
+from coord_core.cli.durations import DURATION, duration_for_scripts
 from coord_core.client.url import parse_url
 from coord_core.config.load import read_settings
 from coord_core.console.api.endpoints import _parse_options
@@ -70,8 +70,8 @@ def test_invalid_duration_is_refused_everywhere_with_an_example(text):
 
 
 @pytest.mark.parametrize("seconds", [0.4, 12, 185, 7800])
-def test_duration_that_coord_prints_can_be_parsed(seconds):
-    assert parse_duration(show_duration(seconds)) == seconds
+def test_duration_that_coord_prints_for_scripts_can_be_parsed(seconds):
+    assert parse_duration(duration_for_scripts(seconds)) == seconds
 
 
 @pytest.mark.parametrize(
@@ -83,3 +83,24 @@ def test_command_line_keeps_the_timeout_of_the_url(words, seconds, monkeypatch):
     with main.coord.make_context("coord", [*words, "status"]) as context:
         context.invoke(main.coord.callback, **context.params)
         assert context.obj.timeout == seconds
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [
+        (-5, "0 seconds"),
+        (0, "0 seconds"),
+        (0.012, "12 milliseconds"),
+        (0.9996, "1 second"),
+        (1.54, "1.5 seconds"),
+        (12.3, "12 seconds"),
+        (59.6, "1 minute"),
+        (185, "3 minutes and 5 seconds"),
+        (7_140, "1 hour and 59 minutes"),
+        (400 * 86_400 + 3_700, "400 days and 1 hour"),
+        (8_000 * 365 * 86_400, "more than 100 years"),
+        (float("inf"), "more than 100 years"),
+    ],
+)
+def test_duration_is_shown_precisely_enough(seconds, text):
+    assert show_duration(seconds) == text

@@ -21,3 +21,8 @@ class Duration(click.ParamType[float]):
 
 
 DURATION = Duration()
+
+
+def duration_for_scripts(seconds: float) -> str:
+    """Return a duration for `plain` and JSON, in a form that options accept: `0.4 s`, `185 s`."""
+    return f"{seconds:.1f}".removesuffix(".0") + " s"

@@ -3,11 +3,13 @@
 import json
 import shlex
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 
 from coord_core.cli.client import client_of, run
+from coord_core.cli.durations import duration_for_scripts, show_duration
 from coord_core.cli.output import console, write_json, write_json_list, write_lines, write_plain
 from coord_core.cli.settings import Settings
 from coord_core.text import escaped, escaped_command
@@ -60,7 +62,7 @@ class RowPrinter:
             for row in rows:
                 write_json(row)
         elif output == "plain":
-            write_plain([of(row) for of in self._columns.values()] for row in rows)
+            write_plain(self._cells(row, duration_for_scripts) for row in rows)
         else:
             self._write_table(rows)
 
@@ -68,12 +70,17 @@ class RowPrinter:
         if self._settings.output == "json":
             write_json_list(self._key, self._encoded, more)
 
+    def _cells(self, row: Row, show: Callable[[float], str]) -> list[object]:
+        """Return the values of the columns.  `show` formats the seconds of a `timedelta`."""
+        values = (of(row) for of in self._columns.values())
+        return [show(value.total_seconds()) if isinstance(value, timedelta) else value for value in values]
+
     def _write_table(self, rows: Iterable[Row]) -> None:
         """Print lines as wide as their content: a wrapped line can be read, and a truncated name is useless."""
         from rich.cells import cell_len
         from rich.text import Text
 
-        lines = [["" if (cell := of(row)) is None else escaped(str(cell)) for of in self._columns.values()] for row in rows]
+        lines = [["" if cell is None else escaped(str(cell)) for cell in self._cells(row, show_duration)] for row in rows]
         is_first = not self._widths
         if is_first:
             lines.insert(0, [name.upper() for name in self._columns])

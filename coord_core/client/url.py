@@ -22,7 +22,7 @@ from coord_core.config.values import DEFAULT_PORT as DEFAULT_PORT
 from coord_core.errors import CoordError, InvalidUrl
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
-from coord_core.text import duration_ms
+from coord_core.text import duration_ms, show_duration
 
 #: Half of the maximum path length, so that half remains for the names inside the namespace.
 NAMESPACE_BYTES_MAX = PATH_BYTES_MAX // 2
@@ -351,20 +351,9 @@ def _parse_bounded_duration(name: str, text: str, least_ms: int, most_ms: int) -
     except InvalidUrl as error:
         raise InvalidUrl(f"the option {name!r}: {error.message}", part="options", option=name) from None
     if not least_ms <= value_ms <= most_ms:
-        raise InvalidUrl(
-            f"the option {name!r} must be from {_format_duration(least_ms)} to {_format_duration(most_ms)}, not {text}",
-            part="options",
-            option=name,
-        )
+        bounds = f"from {show_duration(least_ms / 1000)} to {show_duration(most_ms / 1000)}"
+        raise InvalidUrl(f"the option {name!r} must be {bounds}, not {text}", part="options", option=name)
     return value_ms
-
-
-def _format_duration(ms: int) -> str:
-    """Return a limit as one writes it in a URL: `500ms`, `24h`."""
-    for unit, unit_ms in (("h", 3_600_000), ("s", 1000)):
-        if ms % unit_ms == 0:
-            return f"{ms // unit_ms}{unit}"
-    return f"{ms}ms"
 
 
 def _percent_decode(text: str, part: str) -> str:

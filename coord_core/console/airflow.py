@@ -10,10 +10,11 @@ from dataclasses import dataclass
 
 from coord_core.client.for_plugins import AsyncClient, fetch_any_lock_state
 from coord_core.console.plugins import Home, Plugin, Section, WorkProblem
-from coord_core.console.rendering import duration, plural
+from coord_core.console.rendering import plural
 from coord_core.console.visit import Visit
 from coord_core.errors import WrongType
 from coord_core.protocol.locks import ListedLock, ListedSession
+from coord_core.text import show_duration
 
 _ELECTION_PATH = re.compile(r".*/airflow/leader")
 _INTERNAL_PATH = re.compile(r".*/airflow/[0-9a-f]{40}(/.+)?")
@@ -100,9 +101,11 @@ def _describe_long_wait(visit: Visit, queue: Queue) -> WorkProblem:
     held = (
         ""
         if holder is None
-        else f". {holder.owner.label or holder.owner.describe()} has held it for {duration(holder.since_ms / 1000)}"
+        else f". {holder.owner.label or holder.owner.describe()} has held it for {show_duration(holder.since_ms / 1000)}"
     )
     statement = f"{plural(len(queue.tasks), 'Airflow task waits', 'Airflow tasks wait')} for {queue.path}"
-    to_do = f"{label} has waited for {duration(longest_s)}{held}. If the holder hangs, mark its task as failed, or break the lock"
+    to_do = (
+        f"{label} has waited for {show_duration(longest_s)}{held}. If the holder hangs, mark its task as failed, or break the lock"
+    )
     level = "warning" if longest_s > _LONG_WAIT_S else "notice"
     return WorkProblem(level, "airflow_waiting", statement, to_do, visit.link("/locks/show", name=queue.path))

@@ -33,7 +33,6 @@ ASSETS: Mapping[str, tuple[bytes, str]] = {
 #: A hash of the static files for their URLs, so that browsers can cache them forever.
 ASSETS_VERSION = hashlib.sha256(b"".join(content for content, _ in ASSETS.values())).hexdigest()[:12]
 
-_DAY_S = 86_400
 #: Characters to leave unencoded: browsers do not encode them, and compare the path of a cookie literally.
 _SAFE_PATH_CHARACTERS = "/!$&'()*+,=:@"
 
@@ -83,17 +82,9 @@ def name(path: object) -> Markup:
     return Markup("<bdi class=name>{}</bdi>").format(Markup("/<wbr>").join([start, *others]))
 
 
-def duration(seconds: float) -> str:
-    """Return a duration as commands write it, and long ones in days."""
-    if seconds >= 2 * _DAY_S:
-        days, rest = divmod(round(seconds), _DAY_S)
-        return f"{days} d {rest // 3600} h" if rest >= 3600 else f"{days} d"
-    return show_duration(max(0.0, seconds))
-
-
 def ago(seconds: float) -> Markup:
     """Return a duration that ends now, with the moment at which it started."""
-    return _time_element(datetime.now(UTC) - timedelta(seconds=seconds), duration(seconds))
+    return _time_element(datetime.now(UTC) - timedelta(seconds=seconds), show_duration(seconds))
 
 
 def moment(when: datetime) -> Markup:
@@ -108,12 +99,7 @@ def clock(seconds: float) -> Markup:
 
 def since(seconds: float) -> Markup:
     """Return how long ago a moment in Unix time is."""
-    return _time_element(datetime.fromtimestamp(seconds, UTC), duration(time.time() - seconds))
-
-
-def short_duration(seconds: float) -> str:
-    """Like `duration`, with milliseconds for less than a second."""
-    return "< 1 ms" if seconds < 0.001 else f"{seconds * 1000:.0f} ms" if seconds < 0.9995 else duration(seconds)
+    return _time_element(datetime.fromtimestamp(seconds, UTC), show_duration(time.time() - seconds))
 
 
 def _time_element(when: datetime, text: str, *, kind: str = "since") -> Markup:
@@ -189,12 +175,11 @@ _environment = Environment(
 _environment.globals.update(Role=Role)
 _environment.filters.update(
     name=name,
-    duration=duration,
+    duration=show_duration,
     ago=ago,
     moment=moment,
     clock=clock,
     since=since,
-    short_duration=short_duration,
     count=count,
     size=size,
     process=process,

@@ -237,7 +237,7 @@ def what_frees(state: Any, lease_left_ms: int | None) -> str:
     whose = "a holder has released one" if kind == "semaphore" else "its holder has released it"
     if lease_left_ms is None:
         return f"{what} when {whose}."
-    left = show_duration(max(0, lease_left_ms) / 1000)
+    left = show_duration(lease_left_ms / 1000)
     or_else = "break the lock" if kind == "lock" else "end its session"
     holder = state.holder if kind == "lock" else next(iter(state.holders), None)
     keeps = "A holder that hangs keeps it: stop its process"

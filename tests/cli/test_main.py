@@ -89,7 +89,7 @@ def test_misspelt_command_or_option_gets_a_suggestion(arguments: list[str], hint
 def test_error_for_an_out_of_range_flag_does_not_mention_urls(capfd: pytest.CaptureFixture[str]) -> None:
     assert run(["lock", "/a", "--ttl", "0", "--", "true"]) == Exit.USAGE
     shown = capfd.readouterr().err
-    assert "must be from 500ms to 24h" in shown
+    assert "must be from 500 milliseconds to 1 day" in shown
     assert "looks like" not in shown
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coord_core.cli.durations import parse_duration, show_duration
+from coord_core.cli.durations import parse_duration
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
 from coord_core.cli.settings import Settings
@@ -27,10 +27,6 @@ def test_durations_with_units_are_parsed(text: str, seconds: float) -> None:
 def test_invalid_duration_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="duration"):
         parse_duration(text)
-
-
-def test_duration_is_formatted_with_its_most_significant_units() -> None:
-    assert [show_duration(s) for s in (0.42, 3.0, 12.3, 185, 7800)] == ["0.4 s", "3 s", "12 s", "3 m 5 s", "2 h 10 m"]
 
 
 @pytest.mark.parametrize(

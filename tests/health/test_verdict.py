@@ -141,7 +141,7 @@ def test_leader_with_a_certificate_that_is_refused_should_be_corrected_or_stoppe
 @pytest.mark.parametrize(("ahead_ms", "count"), [(60_000, 0), (7_200_000, 1), (-7_200_000, 1)])
 def test_clocks_that_differ_widely_are_a_warning(ahead_ms: int, count: int) -> None:
     found = verdict(node_report("n1", clock_ms=CLOCK_MS + ahead_ms), node_report("n2"), node_report("n3"))
-    assert [(each.kind, "2 h ahead" in each.what) for each in found.at_least(WARNING)] == [(FindingKind.CLOCKS, True)] * count
+    assert [(each.kind, "2 hours ahead" in each.what) for each in found.at_least(WARNING)] == [(FindingKind.CLOCKS, True)] * count
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,8 @@ def test_node_that_cannot_write_does_not_count_towards_fault_tolerance() -> None
 def test_hung_disk_is_reported() -> None:
     found = verdict(node_report("n1"), node_report("n2", disk_hangs_ms=125_000), node_report("n3"))
     assert texts(found) == [
-        "n2: its disk has not answered for 2 m 5 s.  Check the volume of its data directory.  The node continues when it answers"
+        "n2: its disk has not answered for 2 minutes and 5 seconds.  Check the volume of its data directory.  "
+        "The node continues when it answers"
     ]
 
 
@@ -208,7 +209,7 @@ def test_a_slow_disk_is_a_warning_and_the_node_still_counts() -> None:
     leader = node_report("n1", slow_disks={"n2": 900, "n3": 900})
     found = verdict(leader, node_report("n2", slow_disks={"n2": 400}), node_report("n3"))
     assert texts(found) == [
-        "n2: its disk is slow: a write takes 0.4 s, so commands and a failover may take seconds.  "
+        "n2: its disk is slow: a write takes 400 milliseconds, so commands and a failover may take seconds.  "
         "Check the load and the I/O limits of its volume"
     ]
     assert (found.tolerates, found.findings[0].level, found.findings[0].kind) == (1, WARNING, FindingKind.DISK_SLOW)

@@ -104,7 +104,9 @@ async def expect_hung_disk_reported(hung: Server, leader: Server) -> None:
     assert (await metrics(leader))["coord_storage_hung_seconds"] == 0
     for server in (hung, leader):
         _, page = await get(server, "/")
-        assert re.search(f"{hung.config.name}: its disk (does not answer|has not answered for [0-9]+ s).  Check the volume", page)
+        assert re.search(
+            f"{hung.config.name}: its disk (does not answer|has not answered for [0-9]+ seconds?).  Check the volume", page
+        )
     assert "its disk does not answer" in hung.progress().line
 
 

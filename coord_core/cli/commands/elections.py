@@ -1,6 +1,8 @@
 """`coord elections`: shows leaders and candidates, and transfers leadership."""
 
 import asyncio
+from collections.abc import Callable
+from datetime import timedelta
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -8,7 +10,6 @@ import click
 
 from coord_core.cli.client import announced, client_of
 from coord_core.cli.commands.elect import leader_document
-from coord_core.cli.durations import show_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import limit_option, print_resources, write_rows
 from coord_core.cli.names import ELECTION
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 #: The maximum number of candidates in an election.
 CANDIDATES_MAX = 1_000
 
-_COLUMNS = ("part", "host", "pid", "label", "candidate", "epoch", "session", "since")
+_COLUMNS = ("part", "host", "pid", "label", "candidate", "epoch", "session")
 
 
 @click.group(
@@ -52,7 +53,7 @@ def ls(settings: Settings, prefix: str, limit: int | None) -> None:
         "name": lambda row: row["name"],
         "leader": lambda row: owner_text(Owner(row["host"], row["pid"], row["label"])),
         "epoch": lambda row: row["epoch"],
-        "for": lambda row: show_duration(row["since_ms"] / 1000),
+        "for": lambda row: timedelta(milliseconds=row["since_ms"]),
         "candidates": lambda row: row["candidates"],
     }
     print_resources(settings, "elections", ("election",), _election_row, columns, prefix=prefix, limit=limit)
@@ -80,7 +81,9 @@ def show(settings: Settings, name: str, limit: int) -> None:
         candidates = [leader_document(candidate) for candidate in waiting]
         write_json({"election": name, "leader": leader_document(leader), "candidates": candidates})
         return
-    write_rows(settings, "candidates", _candidate_rows(leader, waiting), {column: itemgetter(column) for column in _COLUMNS})
+    columns: dict[str, Callable[[Any], object]] = {column: itemgetter(column) for column in _COLUMNS}
+    columns["since"] = lambda row: timedelta(milliseconds=row["since_ms"])
+    write_rows(settings, "candidates", _candidate_rows(leader, waiting), columns)
 
 
 @elections.command(epilog="Example:  coord elections transfer /scheduler --to 1042")
@@ -149,7 +152,7 @@ def _candidate_rows(leader: Candidate, waiting: list[Candidate]) -> list[dict[st
             "candidate": candidate.candidate or None,
             "epoch": candidate.epoch or None,
             "session": candidate.session,
-            "since": show_duration(candidate.since_ms / 1000),
+            "since_ms": candidate.since_ms,
         }
         for candidate in (leader, *waiting)
     ]

@@ -3,6 +3,7 @@
 import asyncio
 import os
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +11,7 @@ import click
 
 from coord_core.cli.client import client_and_target, client_of, run
 from coord_core.cli.command_argument import WORDS, CommandRunner
-from coord_core.cli.durations import DURATION, show_duration
+from coord_core.cli.durations import DURATION, duration_for_scripts
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import print_resources, write_rows
 from coord_core.cli.names import GROUP
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from coord_core.client.resources.group import AsyncJoinedMember
     from coord_core.protocol.groups import GroupMember
 
-_COLUMNS = ("member", "host", "pid", "label", "metadata", "session", "since")
+_COLUMNS = ("member", "host", "pid", "label", "metadata", "session")
 #: How often `join --rejoin` checks whether it has something to report.
 _REPORT_INTERVAL_S = 0.5
 
@@ -148,7 +149,8 @@ def ls(settings: Settings, name: str | None) -> None:
         _list_groups(settings)
         return
     rows = [_member_row(member) for member in asyncio.run(_fetch_members(settings, name))]
-    write_rows(settings, "members", rows, {column: itemgetter(column) for column in _COLUMNS}, group=name)
+    columns = {column: itemgetter(column) for column in _COLUMNS}
+    write_rows(settings, "members", rows, {**columns, "since": lambda row: timedelta(milliseconds=row["since_ms"])}, group=name)
 
 
 @group.command(epilog="Example:  coord group watch /workers -o jsonl")
@@ -281,5 +283,6 @@ def _member_row(member: GroupMember) -> dict[str, Any]:
         "label": owner.label,
         "metadata": shown_metadata(member.metadata),
         "session": member.session,
-        "since": show_duration(member.since_ms / 1000),
+        "since": duration_for_scripts(member.since_ms / 1000),
+        "since_ms": member.since_ms,
     }

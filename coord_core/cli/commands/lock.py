@@ -371,7 +371,7 @@ async def _describe_holder(options: LockOptions, client: AsyncClient) -> str:
     except CoordError:
         return client.session._with_refusal("held by another process")
     if state.closed is not None:
-        return f"closed ({state.closed.reason}) for another {show_duration(max(0, state.closed.left_ms) / 1000)}"
+        return f"closed ({state.closed.reason}) for another {show_duration(state.closed.left_ms / 1000)}"
     if state.holder is None:
         return "free again; try again"
     holder = state.holder

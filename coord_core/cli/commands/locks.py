@@ -1,7 +1,7 @@
 """`coord locks`: shows who holds locks and who waits for them, and breaks a lock."""
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -63,7 +63,7 @@ def ls(settings: Settings, prefix: str, contended: bool, limit: int | None, curs
         "taken": lambda row: f"{row['taken']}/{row['limit']}",
         "holder": lambda row: _format_holder(row),
         "token": lambda row: row["holder"] and row["holder"]["token"],
-        "for": lambda row: row["holder"] and show_duration(row["holder"]["seconds"]),
+        "for": lambda row: row["holder"] and timedelta(seconds=row["holder"]["seconds"]),
         "waiting": lambda row: row["waiters_total"],
     }
     printer = RowPrinter(settings, "locks", columns)
@@ -109,7 +109,7 @@ def show(settings: Settings, name: str) -> None:
         "who": lambda row: row["who"],
         "session": lambda row: row["session"],
         "token": lambda row: row["token"] or None,
-        "for": lambda row: show_duration(row["seconds"]),
+        "for": lambda row: timedelta(seconds=row["seconds"]),
     }
     if settings.output == "table":
         if any(party["order"] is not None for party in parties):

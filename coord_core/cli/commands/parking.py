@@ -1,6 +1,7 @@
 """`coord parking`: shows work that is parked until a lock is free, and skips or deletes a piece."""
 
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -90,7 +91,7 @@ def show(settings: Settings, lot: str, key: str | None, limit: int | None) -> No
     consumer = None if status.consumer is None else owner_text(status.consumer)
     more = {"name": lot, "consumer": consumer, "pieces": status.pieces, "bytes": status.bytes, "uncommitted": status.uncommitted}
     columns: dict[str, Callable[[Any], object]] = {name: itemgetter(name) for name in ("key", "lock", "waiting", "called")}
-    columns["oldest"] = lambda row: show_duration(row["oldest_seconds"])
+    columns["oldest"] = lambda row: timedelta(seconds=row["oldest_seconds"])
     write_rows(settings, "keys", rows, columns | ({"why": _why} if any("reason" in row for row in rows) else {}), **more)
     if consumer is None:
         settings.note(f"{lot} has no consumer: pieces that are called wait until one starts")
@@ -154,8 +155,8 @@ def _show_parked_messages(settings: Settings, lot: str, key: str, limit: int) ->
     ]
     columns: dict[str, Callable[[Any], object]] = {
         "id": itemgetter("id"),
-        "since": lambda row: show_duration(row["since_seconds"]),
-        "expires in": lambda row: None if row["expires_in_seconds"] is None else show_duration(row["expires_in_seconds"]),
+        "since": lambda row: timedelta(seconds=row["since_seconds"]),
+        "expires in": lambda row: None if row["expires_in_seconds"] is None else timedelta(seconds=row["expires_in_seconds"]),
     }
     write_rows(settings, "pieces", rows, columns, name=lot, key=key)
     if len(rows) == limit:

@@ -1,5 +1,6 @@
 """`coord sessions`: lists and ends sessions."""
 
+from datetime import timedelta
 from typing import Any
 
 import click
@@ -62,8 +63,8 @@ def ls(settings: Settings, limit: int | None, after: int) -> None:
         "who": lambda row: row["who"],
         "processes": lambda row: row["processes"],
         "holds": lambda row: row["holdings"],
-        "ttl": lambda row: show_duration(row["ttl_seconds"]),
-        "lease": lambda row: None if row["lease_left_seconds"] is None else show_duration(row["lease_left_seconds"]),
+        "ttl": lambda row: timedelta(seconds=row["ttl_seconds"]),
+        "lease": lambda row: None if row["lease_left_seconds"] is None else timedelta(seconds=row["lease_left_seconds"]),
     }
     if any(row["token"] for row in rows):
         columns["token"] = lambda row: row["token"]

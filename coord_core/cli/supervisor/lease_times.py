@@ -55,8 +55,7 @@ def check_kill_after(kill_after: float | None, ttl: float) -> None:
     most = KILL_AFTER_MAX * ttl
     if kill_after is not None and kill_after > most:
         raise click.BadParameter(
-            f"{show_duration(kill_after)} is too long for a TTL of {show_duration(ttl)}: use at most {show_duration(most)}, or a"
-            " longer --ttl",
+            f"{show_duration(kill_after)} is too long for a TTL of {show_duration(ttl)}: use at most {most:g}s, or a longer --ttl",
             param_hint="--kill-after",
         )
 
@@ -90,7 +89,7 @@ class OutageNotes:
         silent = min(SILENT_SECONDS, (asked_at - self._since) / 2)
         if not self._is_reported and not has_asked and now - self._since >= silent:
             self._is_reported = True
-            left = show_duration(max(0.0, asked_at - now))
+            left = show_duration(asked_at - now)
             goes_on = f"{self._command} goes on, and gets SIGTERM in {left}"
             if refusal:
                 self._note(f"coord: {refusal}.  {goes_on} if the leader still refuses it then")

@@ -32,7 +32,10 @@ function localize(root) {
 
 // --- sorting: a table with several pages has links in its head instead, and the server sorts it ------------------------------------
 
-const UNITS = {ms: 0.001, s: 1, m: 60, h: 3600, d: 86400, B: 1, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40};
+const UNITS = {
+  millisecond: 0.001, second: 1, minute: 60, hour: 3600, day: 86400, year: 365 * 86400,
+  B: 1, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40,
+};
 const collator = new Intl.Collator(undefined, {numeric: true});
 // The chosen column and direction of each table, by the text of its head.
 const orders = new Map();
@@ -42,7 +45,7 @@ function valueOf(cell) {
   if (time) return Date.parse(time.dateTime) * (time.className === "since" ? -1 : 1);
   const text = (cell?.textContent ?? "").replaceAll("\u202f", "").trim();
   if (!cell?.classList.contains("number") && !/^\d+$/.test(text)) return text === "–" ? "" : text;
-  const parts = [...text.matchAll(/(\d+(?:\.\d+)?) (ms|[smhdB]|[KMGT]iB)\b/g)];
+  const parts = [...text.matchAll(/(\d+(?:\.\d+)?) (millisecond|second|minute|hour|day|year|B|[KMGT]iB)s?\b/g)];
   if (parts.length) return parts.reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0);
   return Number.isNaN(parseFloat(text)) ? "" : parseFloat(text);
 }

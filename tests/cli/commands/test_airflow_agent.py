@@ -154,14 +154,14 @@ def test_ttl_with_which_sensors_would_wait_forever_is_refused(cluster: Dev) -> N
     words = ("airflow-agent", "--election", "/a", "--member", "eu", "--ttl", "30s")
     refused = coord_in_process("--url", cluster.url, *words, "--min-remaining", "20s")
     assert refused.returncode == Exit.USAGE
-    assert "20 s is not less than two thirds of --ttl (30 s), so LeaderSensors would wait forever" in refused.stderr
+    assert "20 seconds is not less than two thirds of --ttl (30 seconds), so LeaderSensors would wait forever" in refused.stderr
 
 
 @pytest.mark.more
 def test_agent_warns_if_its_ttl_is_too_short_for_the_default_min_remaining_of_sensors(cluster: Dev, client: Client) -> None:
     with running(cluster, "airflow-agent", "--election", "/a/short", "--member", "eu", "--ttl", "1s") as process:
         assert process.stderr is not None
-        assert "unless its min_remaining is less than two thirds of --ttl (1 s)" in process.stderr.readline()
+        assert "unless its min_remaining is less than two thirds of --ttl (1 second)" in process.stderr.readline()
 
 
 def test_agent_without_a_name_is_refused(cluster: Dev) -> None:

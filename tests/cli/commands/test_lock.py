@@ -298,7 +298,7 @@ def test_wait_option_also_limits_the_wait_for_a_quorum(start_dev: StartDev) -> N
 def test_kill_after_option_that_is_too_long_for_the_ttl_is_refused(cluster: Dev, words: tuple[str, ...]) -> None:
     """A change of the leader would end the command."""
     found = coord("--url", cluster.url, *words, "--ttl", "15s", "--kill-after", "10s", "--", "true")
-    assert (found.returncode, "use at most 6 s, or a longer --ttl" in found.stderr) == (Exit.USAGE, True), found.stderr
+    assert (found.returncode, "use at most 6s, or a longer --ttl" in found.stderr) == (Exit.USAGE, True), found.stderr
 
 
 @pytest.mark.more

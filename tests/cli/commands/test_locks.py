@@ -1,6 +1,7 @@
 """`coord locks`, `coord sessions` and `coord lock -N` as processes, against real nodes."""
 
 import json
+import re
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -48,6 +49,7 @@ def test_locks_and_semaphores_are_listed_in_every_format(cluster: Dev, client: c
     assert (rows[1]["holder"]["label"], rows[1]["holder"]["token"], rows[1]["closed"]) == ("me", grant.token, None)
     plain = coord("--url", cluster.url, "-o", "plain", "locks", "ls", "ls/b").stdout.rstrip("\n").split("\t")
     assert plain[:3] == ["/ls/b", "lock", "1/1"]
+    assert re.fullmatch(r"[\d.]+ s", plain[5])
     lines = coord("--url", cluster.url, "locks", "ls", "/ls/", "-o", "jsonl").stdout.splitlines()
     assert [json.loads(line)["name"] for line in lines] == ["/ls/a", "/ls/b"]
     assert "/ls/a" in coord("--url", cluster.url, "locks", "ls").stdout

@@ -50,7 +50,7 @@ def test_status_fails_if_full_disks_block_commands() -> None:
     ("third", "why"),
     [
         (unreachable_report("n3"), "n3: it does not answer at n3:7400: Connection refused"),
-        (node_report("n3", disk_hangs_ms=9_000), "n3: its disk has not answered for 9 s"),
+        (node_report("n3", disk_hangs_ms=9_000), "n3: its disk has not answered for 9 seconds"),
         (node_report("n3", disk="full", disk_free_bytes=0), "n3: its disk is full: 0.0 MiB free"),
         (node_report("n3", disk="low", disk_free_bytes=MIB), "n3: 1.0 MiB free"),
     ],

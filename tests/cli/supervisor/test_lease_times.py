@@ -30,7 +30,9 @@ def test_sigterm_is_sent_only_as_early_as_necessary(ttl: float, kill_after: floa
 def test_kill_after_option_is_refused_if_a_leader_change_would_then_terminate_the_command() -> None:
     check_kill_after(6.0, 15.0)
     check_kill_after(None, 1.0)
-    with pytest.raises(click.BadParameter, match=r"6\.1 s is too long for a TTL of 15 s: use at most 6 s, or a longer --ttl"):
+    with pytest.raises(
+        click.BadParameter, match=r"6\.1 seconds is too long for a TTL of 15 seconds: use at most 6s, or a longer --ttl"
+    ):
         check_kill_after(6.1, 15.0)
 
 
@@ -52,9 +54,9 @@ def test_start_and_end_of_an_outage_are_each_reported_once() -> None:
     outage = Outage()
     assert outage.update(0, is_connected=True) == []
     assert outage.update(1) == []
-    assert outage.update(3) == ["coord: no leader answers: ./job goes on, and gets SIGTERM in 7 s if none answers until then"]
+    assert outage.update(3) == ["coord: no leader answers: ./job goes on, and gets SIGTERM in 7 seconds if none answers until then"]
     assert outage.update(4) == []
-    assert outage.update(8, is_connected=True, asked_at=20) == ["coord: connected again after 7 s: ./job goes on"]
+    assert outage.update(8, is_connected=True, asked_at=20) == ["coord: connected again after 7 seconds: ./job goes on"]
     assert outage.update(9, is_connected=True, asked_at=21) == []
 
 
@@ -62,7 +64,7 @@ def test_refusal_is_reported_instead_of_a_missing_leader() -> None:
     outage = Outage()
     outage.update(1, refusal="the token has expired")
     assert outage.update(3, refusal="the token has expired") == [
-        "coord: the token has expired.  ./job goes on, and gets SIGTERM in 7 s if the leader still refuses it then"
+        "coord: the token has expired.  ./job goes on, and gets SIGTERM in 7 seconds if the leader still refuses it then"
     ]
 
 
@@ -84,7 +86,7 @@ def test_reconnect_after_sigterm_does_not_report_that_the_command_continues() ->
     outage.update(1)
     outage.update(3)
     assert outage.update(10) == []
-    assert outage.update(11, is_connected=True) == ["coord: connected again after 10 s: ./job has already got SIGTERM"]
+    assert outage.update(11, is_connected=True) == ["coord: connected again after 10 seconds: ./job has already got SIGTERM"]
 
 
 class FakeLease:

@@ -62,7 +62,7 @@ def test_entries_are_sorted_by_name_with_missed_ones_first(stage, console):
     stage.client.value(f"{BEAT}/progress/3").set(json.dumps(rows).encode())
     stage.outcomes("failed", entry="d", due=time.time() - 100)
     found = re.findall(r'data-key="(\w)".*?every ([^<]+)', console.get("/work/beat").html, re.DOTALL)
-    assert found == [("d", "1 h 30 m"), ("a", "2 h"), ("B", "1 h"), ("c", "10 m")]
+    assert found == [("d", "1 hour and 30 minutes"), ("a", "2 hours"), ("B", "1 hour"), ("c", "10 minutes")]
 
 
 @pytest.mark.parametrize("task", ["shop.sync", "shop.without_a_run", ""])
@@ -97,7 +97,7 @@ def test_key_of_a_task_has_one_button_with_one_name(stage, console):
 def test_each_repair_says_what_it_has_done(stage, console):
     stage.reserve("lost", ago=100)
     for path, text in {
-        "/work/pause?name=/crm": "The limit crm was paused for 1 h.",
+        "/work/pause?name=/crm": "The limit crm was paused for 1 hour.",
         "/work/resume?name=/crm": "The limit /crm was resumed.",
         f"/work/free?name={LOCK}&task=lost": "The task lost no longer has the key of shop.sync (7).",
     }.items():

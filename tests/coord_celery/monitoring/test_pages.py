@@ -170,7 +170,7 @@ def test_first_page_explains_why_tasks_do_not_run(stage, console, project):
     page = console.get("/")
     for expected in (
         "3 tasks wait (shop.mail, shop.sync), and no worker of their app is connected to coord",
-        "No beat runs, so 1 periodic task is not published nightly was due 1 h 30 m ago",
+        "No beat runs, so 1 periodic task is not published nightly was due 1 hour and 30 minutes ago",
         "delay() sends nothing for shop.sync (7)",
         "celery -A APP coord queue clear shop.sync 7",
         "1 task was lost with the worker celery@dead",
@@ -455,7 +455,7 @@ def test_workflow_keeps_its_name_and_ends_with_its_last_step(stage, console, ste
     )
     text = console.get("/work/task?id=call").text
     assert [each for each in ("coord.workflow call", "Key/nightly", "Last stepshop.report") if each not in text] == []
-    assert (console.states(), "Took40 s" in text) == ({"call": "succeeded"}, True)
+    assert (console.states(), "Took40 seconds" in text) == ({"call": "succeeded"}, True)
 
 
 def started_workflow(task_id):

@@ -108,7 +108,7 @@ def test_due_time_that_the_beat_has_skipped_is_missed(app, consoles):
     assert list(shard_plan.open(now_ms)) == []
     console = consoles(app.conf.coord_url)
     assert console.worst()[1] == "The periodic task nightly has not succeeded: the beat has skipped it"
-    assert "It was due 8 h" in console.get("/").text
+    assert "It was due 8 hours" in console.get("/").text
 
 
 def test_frequent_entry_is_reported_although_its_last_due_time_is_always_recent(stage, console):
@@ -119,7 +119,7 @@ def test_frequent_entry_is_reported_although_its_last_due_time_is_always_recent(
 def test_beat_that_leads_and_does_not_publish_is_reported(stage, console):
     """This happens if its broker is down.  An entry that was removed from the schedule is not published either."""
     stage.was_due(7_201, every=3_600)
-    assert "The beat does not publish 1 periodic task nightly was due 1 h" in console.get("/").text
+    assert "The beat does not publish 1 periodic task nightly was due 1 hour" in console.get("/").text
     stage.was_due(7_201, every=3_600, removed=True)
     assert console.worst()[0] == "notice", "it has left the schedule"
 
@@ -189,7 +189,7 @@ def test_beat_marks_entries_missing_from_its_schedule_as_removed(app):
 
 def test_last_failure_is_shown_without_any_event_until_the_next_success(stage, console):
     stage.outcomes("failed", name="shop.billing", ago=9 * 3_600, detail="OSError('full')")
-    assert console.worst() == ("warning", "shop.billing failed 9 h ago")
+    assert console.worst() == ("warning", "shop.billing failed 9 hours ago")
     assert "OSError('full')" in console.get("/work/kind?name=shop.billing").text
     stage.outcomes("succeeded", name="shop.billing")
     assert console.worst() == FINE
@@ -375,7 +375,7 @@ def test_worker_that_is_still_connecting_is_not_told_to_restart(stage, console):
 def test_task_that_runs_much_longer_than_usual_is_reported(stage, console, took, is_reported):
     stage.outcomes("succeeded", took=took)
     stage.worker("w2", dispatches=False, long_task=LongTask("shop.sync", "long", time.time() - 1_000))
-    assert console.worst()[1].startswith("shop.sync has run for 16 m") == is_reported
+    assert console.worst()[1].startswith("shop.sync has run for 16 minutes") == is_reported
 
 
 @pytest.mark.parametrize("kinds", [("started",), ()])
@@ -540,7 +540,7 @@ def test_absurd_count_of_duplicates_breaks_nothing(stage, console):
 
 def test_task_that_often_fails_is_not_said_to_fail_in_a_row(stage, console):
     stage.outcomes(*["failed", "failed", "succeeded"] * 5, *["failed"] * 3, ago=-3_600, detail="DoesNotExist()")
-    assert console.worst()[1] == "shop.sync has failed in 13 of its last 18 runs, last 0 s ago: it does not find its row"
+    assert console.worst()[1] == "shop.sync has failed in 13 of its last 18 runs, last 0 seconds ago: it does not find its row"
 
 
 @pytest.mark.parametrize(("detail", "is_reported"), [("TimeoutError()", True), ("", False)])
@@ -559,7 +559,11 @@ def test_changed_schedule_is_a_notice_until_the_entry_has_run(app, consoles):
     stage.outcomes("succeeded", entry="nightly", ago=0, due=stage.was_due(1, every=5))
     entries = {"nightly": BeatEntry(ScheduleEntry("nightly", "report", schedule=86_400, app=app), True, "every 86400 since 0")}
     Plan(StoredProgress(stage.client, settings), entries, settings, now_ms)
-    assert consoles(app.conf.coord_url).worst()[1].startswith("The schedule of nightly has changed from every 5 s to every 24")
+    assert (
+        consoles(app.conf.coord_url)
+        .worst()[1]
+        .startswith("The schedule of nightly has changed from every 5 seconds to every 1 day")
+    )
     assert StoredProgress(stage.client, settings).entries["nightly"].published(now_ms).former == ()
 
 

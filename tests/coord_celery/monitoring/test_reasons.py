@@ -67,7 +67,7 @@ def wait_for_worker(stage):
     ("wait", "problem", "detail", "in_lot"),
     [
         (wait_for_rate, "notice: The rate limit of /team/a/b is reached: 2 tasks wait", "the rate limit is reached", "rate limit"),
-        (wait_for_pause, "notice: The limit /crm is paused for 2 h", "paused for 2 h", "paused"),
+        (wait_for_pause, "notice: The limit /crm is paused for 2 hours", "paused for 2 hours", "paused"),
         (wait_for_cooldown, "notice: The lock of /report is closed for 5", "closed for 5", "no room"),
         (wait_for_room, "too little room for the next task: 2 tasks wait", "it is next", "no room"),
         (wait_for_limit_of_0, "The limit /crm is paused: its limit is 0", "its limit is 0", "no room"),

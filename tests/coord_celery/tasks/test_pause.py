@@ -148,7 +148,7 @@ def test_pause_needs_no_cluster_in_a_test_of_a_task(monkeypatch):
 
 
 def test_commands_pause_and_resume_a_limit_of_the_app(app, team):
-    assert invoke(app, "pause", team.name, "2h", "--key", "acme") == (0, f"{team.name} (acme) is paused for 2 h\n")
+    assert invoke(app, "pause", team.name, "2h", "--key", "acme") == (0, f"{team.name} (acme) is paused for 2 hours\n")
     assert invoke(app, "pause", team._root, "1h")[0] == 0
     assert invoke(app, "resume", team.name) == (0, f"the pause of {team.name} is over\n")
     assert "was not paused; a pause of one key" in invoke(app, "resume", team.name)[1]

@@ -125,7 +125,7 @@ async def test_node_with_a_leader_but_unknown_lag_is_not_ready(nodes: Nodes) -> 
     assert lines.endswith("\ndisk: ok\n")
     is_ready, lines = ready(engine="PostgreSQL", disk_hangs_ms=8_000)
     assert not is_ready
-    assert "\ndatabase: its database has not answered for 8 s.  Check PostgreSQL.  " in lines
+    assert "\ndatabase: its database has not answered for 8 seconds.  Check PostgreSQL.  " in lines
 
 
 async def test_metrics_count_held_locks_and_waiters(nodes: Nodes) -> None:

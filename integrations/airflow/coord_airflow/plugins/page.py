@@ -8,7 +8,6 @@ client can set them.
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import timedelta
 from html import escape
 
 from airflow.api_fastapi.auth.managers.models.resource_details import AccessView
@@ -23,7 +22,7 @@ from coord_airflow.plugins.run_links import links_of
 from coord_core.client.operators.airflow_claims import Claim
 from coord_core.errors import CoordError
 from coord_core.protocol.semaphores import SemaphoreParty
-from coord_core.text import escaped
+from coord_core.text import escaped, show_duration
 
 #: Maximum number of rows in each table of the page.
 _ROWS_MAX = 500
@@ -123,10 +122,10 @@ def _render_cells(resource: Resource, overview: Overview, links: Mapping[str, st
         number = str(getattr(party, "token", 0) or "")
         if isinstance(party, SemaphoreParty):
             number = f"{party.permits} of {row.limit}"
-        return who, number, state, _format_duration(party.since_ms), _format_expiry(party, overview)
+        return who, number, state, show_duration(party.since_ms / 1000), _format_expiry(party, overview)
 
     if row.closed is not None:
-        yield "nobody", "", _escape_text(f"closed ({row.closed.reason})"), "", _format_duration(row.closed.left_ms)
+        yield "nobody", "", _escape_text(f"closed ({row.closed.reason})"), "", show_duration(row.closed.left_ms / 1000)
     yield from (party_cells(holder, _TABLES[row.kind][-1]) for holder in resource.holders)
     if permits := resource.permits_left_out:
         yield "others", f"{permits} of {row.limit}", "hold"
@@ -138,10 +137,10 @@ def _render_cells(resource: Resource, overview: Overview, links: Mapping[str, st
 def _format_expiry(party: Party, overview: Overview) -> str:
     session = overview.sessions.get(party.session)
     if session is not None and session.detached is not None and session.detached.held_ms is not None:
-        return _format_duration(session.detached.held_ms)
+        return show_duration(session.detached.held_ms / 1000)
     if session is None or session.lease_left_ms is None:
         return "unknown"
-    return f"{_format_duration(session.lease_left_ms)}, unless renewed"
+    return f"{show_duration(session.lease_left_ms / 1000)}, unless renewed"
 
 
 def _run_label(claim: Claim) -> str:
@@ -162,10 +161,6 @@ def _render_row(cells: Iterable[str], attributes: str = "") -> str:
 def _render_link(label: str, links: Mapping[str, str]) -> str:
     # The link is relative, because Airflow's base URL may have a path prefix.
     return f'<a href="../{escape(links[label])}">{_escape_text(label)}</a>' if label in links else _escape_text(label)
-
-
-def _format_duration(duration_ms: int) -> str:
-    return str(timedelta(seconds=max(0, duration_ms) // 1000))
 
 
 def _escape_text(text: str) -> str:

@@ -92,7 +92,7 @@ def clear(ctx: click.Context, task: str | None, key: str | None, is_all: bool) -
 
 def _format_row(found: Reserved) -> list[str]:
     now, queued = time.time(), found.queued
-    since = show_duration(max(0.0, now - queued.since)) if queued.since else "-"
+    since = show_duration(now - queued.since) if queued.since else "-"
     due_in = show_duration(queued.due - now) if queued.due > now else "-"
     return [escaped(cell) for cell in (found.resource.task, found.resource.key or "*", queued.task_id, since, due_in)]
 

@@ -141,7 +141,7 @@ def _as_dict(record: msgspec.Struct) -> dict[str, object]:
 
 
 def _format_row(task: TaskInfo) -> list[str]:
-    since = show_duration(max(0.0, time.time() - task.since))
+    since = show_duration(time.time() - task.since)
     return [
         _cell(each) for each in (task.name, task.key, task.id, task.state.value, since, task.worker, task.exception or task.detail)
     ]

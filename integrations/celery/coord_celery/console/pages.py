@@ -31,10 +31,10 @@ from coord_celery.monitoring.task_info import SCHEDULED, State, TaskInfo
 from coord_celery.monitoring.timeline import timeline_of
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S
 from coord_core.console.curves import Curve, curve_of
-from coord_core.console.rendering import count, short_duration
+from coord_core.console.rendering import count
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import InvalidRequest, NotFound
-from coord_core.text import parse_duration
+from coord_core.text import parse_duration, show_duration
 
 #: Maximum numbers of rows: in the list of tasks, in a schedule, and in the smaller tables.
 _TASK_ROWS = 100
@@ -374,6 +374,6 @@ def _chart_curves(tasks: Sequence[TaskInfo], total: Summary) -> Sequence[Curve]:
     return (
         curve("Runs", "in all", attrgetter("runs"), count),
         curve("Failures", "in all", lambda summary: summary.states[State.FAILED], count),
-        curve("Duration", "median", lambda summary: _median(summary.duration), short_duration),
-        curve("Waiting time", "median", lambda summary: _median(summary.waiting), short_duration),
+        curve("Duration", "median", lambda summary: _median(summary.duration), show_duration),
+        curve("Waiting time", "median", lambda summary: _median(summary.waiting), show_duration),
     )

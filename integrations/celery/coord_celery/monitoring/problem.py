@@ -159,7 +159,7 @@ def first_names(names: Sequence[str], most: int = 3) -> str:
 
 
 def ago(when: float) -> str:
-    return show_duration(max(0.0, round(time.time() - when)))
+    return show_duration(round(time.time() - when))
 
 
 def quoted(text: str) -> str:

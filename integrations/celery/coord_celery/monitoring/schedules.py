@@ -257,5 +257,5 @@ def _format_rule(rule: str) -> str:
         return rule
     try:
         return f"every {show_duration(float(seconds))}"
-    except ValueError, OverflowError:
+    except ValueError:
         return rule

@@ -125,11 +125,11 @@ class Gate:
     def obstacle(self) -> str:
         """What its tasks wait for, in a few words; "" if they wait for a holder, or for each other."""
         if self.paused_until is not None:
-            return f"paused for {show_duration(max(0.0, self.paused_until - time.time()))} more"
+            return f"paused for {show_duration(self.paused_until - time.time())} more"
         if self.is_stopped:
             return "paused: its limit is 0"
         if self.closed_until is not None:
-            return f"closed for {show_duration(max(0.0, self.closed_until - time.time()))} more"
+            return f"closed for {show_duration(self.closed_until - time.time())} more"
         if self.is_slow:
             return "its queue in the broker is slow"
         if self.is_rate:

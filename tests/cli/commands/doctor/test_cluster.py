@@ -90,12 +90,12 @@ async def test_role_and_namespaces_of_the_token_are_shown(nodes: Nodes, tmp_path
 async def test_clocks_that_differ_are_a_warning(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     (node,) = await nodes.cluster("n1")
     facts = await examined(f"coord://{node.client_address}")
-    assert (findings(facts, "clocks"), passed_texts(facts, "clocks")) == ([], ["within 5 s of this machine's"])
+    assert (findings(facts, "clocks"), passed_texts(facts, "clocks")) == ([], ["within 5 seconds of this machine's"])
     # Add half a minute, because the response time makes the measured difference smaller.
     for ahead_s, said in ((3630, "ahead of"), (-3630, "behind")):
         monkeypatch.setattr(member_node, "time", SimpleNamespace(time=lambda ahead_s=ahead_s: time.time() + ahead_s))
         (found,) = findings(await examined(f"coord://{node.client_address}"), "clocks")
-        assert f"(n1) is 1 h {said} this machine's.  Locks do not depend on it" in found
+        assert f"(n1) is 1 hour {said} this machine's.  Locks do not depend on it" in found
 
 
 async def test_nodes_that_are_down_count_against_the_quorum(three_nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
