@@ -1,4 +1,4 @@
-"""Text for people: escapes names, labels and other text of programs, and reads and writes durations.
+"""Text for people: escapes names, labels and other text of programs, reads and writes durations, and writes plurals.
 
 A newline in a name could fake a second line, and an escape sequence could control the terminal.  JSON has its own escape syntax, so
 it gets the text as it is.
@@ -10,6 +10,7 @@ import pwd
 import re
 import shlex
 from contextlib import suppress
+from gettext import NullTranslations
 
 from humanize import precisedelta
 
@@ -96,6 +97,11 @@ def show_duration(seconds: float) -> str:
         return "more than 100 years"
     _, unit, number = next((each for each in _PRECISIONS if seconds >= each[0]), (0, "milliseconds", "%.0f"))
     return precisedelta(seconds, minimum_unit=unit, suppress=("months", "years"), format=number)
+
+
+def plural(number: int, one: str, many: str = "") -> str:
+    """Return a number with its words: `1 task`, `1,200 tasks`.  `many`: their plural, if it is not `one` with an "s"."""
+    return f"{number:,} {NullTranslations().ngettext(one, many or f'{one}s', number)}"
 
 
 def user_name(user: int) -> str:

@@ -15,6 +15,7 @@ from coord_core.cli.durations import parse_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import write_json
 from coord_core.cli.settings import Settings
+from coord_core.text import plural
 
 if TYPE_CHECKING:
     from coord_core.client.url import ClientUrl
@@ -202,7 +203,7 @@ def note_dropped(settings: Settings, old: AccessEntry, new: AccessEntry) -> None
 
     dropped = [fingerprint(each) for each in old.hashes if each not in new.hashes]
     if dropped and old.expires_ms:
-        tokens = "1 token" if len(dropped) == 1 else f"{len(dropped)} tokens"
+        tokens = plural(len(dropped), "token")
         hashes = ", ".join(f"{each}..." for each in dropped)
         settings.note(f"coord: dropped {tokens} of {old.name} that expired on {show_time(old.expires_ms)} (SHA-256 {hashes})")
 

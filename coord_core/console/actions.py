@@ -26,14 +26,13 @@ from coord_core.console.login import form_of
 from coord_core.console.pages.sessions import find_session, number
 from coord_core.console.parked import parked_for
 from coord_core.console.receipts import set_receipt
-from coord_core.console.rendering import plural
 from coord_core.console.visit import Page, Rights, Visit, page
 from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, OutcomeUnknown, PermissionDenied, failure_reason
 from coord_core.health.explain import owner_in_sentence
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import REASON_BYTES_MAX
-from coord_core.text import command_line, show_duration
+from coord_core.text import command_line, plural, show_duration
 from coord_core.types import NodeId
 
 #: Some actions wait until programs have stopped.  After this time, the page responds and the action continues in the background.

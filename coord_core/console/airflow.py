@@ -10,11 +10,10 @@ from dataclasses import dataclass
 
 from coord_core.client.for_plugins import AsyncClient, fetch_any_lock_state
 from coord_core.console.plugins import Home, Plugin, Section, WorkProblem
-from coord_core.console.rendering import plural
 from coord_core.console.visit import Visit
 from coord_core.errors import WrongType
 from coord_core.protocol.locks import ListedLock, ListedSession
-from coord_core.text import show_duration
+from coord_core.text import plural, show_duration
 
 _ELECTION_PATH = re.compile(r".*/airflow/leader")
 _INTERNAL_PATH = re.compile(r".*/airflow/[0-9a-f]{40}(/.+)?")

@@ -150,4 +150,4 @@ def curve_of(
 
 
 def _format_value(value: float) -> str:
-    return f"{value:.1f}" if 0 < value < 10 and value != round(value) else f"{value:,.0f}".replace(",", "\N{NARROW NO-BREAK SPACE}")
+    return f"{value:.1f}" if 0 < value < 10 and value != round(value) else f"{value:,.0f}"

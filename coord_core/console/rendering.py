@@ -22,7 +22,7 @@ from coord_core.access import Role
 from coord_core.console.masking import Mask
 from coord_core.health.explain import process_text
 from coord_core.protocol.base import Owner
-from coord_core.text import escaped, escaped_command, show_duration
+from coord_core.text import escaped, escaped_command, plural, show_duration
 
 _FOLDER = Path(__file__).parent
 #: The content and media type of each static file, by name.
@@ -109,7 +109,7 @@ def _time_element(when: datetime, text: str, *, kind: str = "since") -> Markup:
 
 
 def count(number: int) -> str:
-    return f"{number:,}".replace(",", "\N{NARROW NO-BREAK SPACE}")
+    return f"{number:,}"
 
 
 def size(number: float) -> str:
@@ -130,12 +130,8 @@ def process(owner: Owner) -> str:
     return process_text(msgspec.structs.replace(owner, host=machine(owner)))
 
 
-def plural(number: int, noun: str, many: str = "") -> str:
-    return f"{count(number)} {noun if number == 1 else many or noun + 's'}"
-
-
 def waiting(number: int) -> str:
-    return f"{count(number)} {'waits' if number == 1 else 'wait'}" if number else "Nobody waits"
+    return plural(number, "waits", "wait") if number else "Nobody waits"
 
 
 def paragraphs(text: str) -> Markup:

@@ -5,6 +5,7 @@ from typing import Any
 
 from coord_core.health.report import ClusterReport, NodeReport
 from coord_core.health.verdict import NO_MEMBER, FindingKind, Upgrade, Verdict, why_down, without_address
+from coord_core.text import plural
 
 
 def document(cluster: ClusterReport, verdict: Verdict) -> dict[str, Any]:
@@ -106,4 +107,4 @@ def headline(shown: Mapping[str, Any], verdict: Verdict) -> str:
         return verdict.errors[0].what
     more = verdict.tolerates
     term = f"epoch {shown['epoch']}, on {shown['engine']}" if shown["engine"] else f"term {shown['term']}"
-    return f"leader {shown['leader']}, {term}; tolerates {more} more failure{'' if more == 1 else 's'}"
+    return f"leader {shown['leader']}, {term}; tolerates {plural(more, 'more failure')}"

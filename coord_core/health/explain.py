@@ -6,7 +6,7 @@ Durations come from the cluster.  Times of day are calculated from them with thi
 import time
 from typing import TYPE_CHECKING, Any
 
-from coord_core.text import show_duration
+from coord_core.text import plural, show_duration
 
 if TYPE_CHECKING:
     from coord_core.protocol.barriers import BarrierState
@@ -204,7 +204,7 @@ def _describe_waiters(state: AnyLockState) -> str:
     if not total:
         return "parked work waits for it" if has_parked else "nobody waits"
     told = f", the first is {owner_in_sentence(first[0].owner)} since {_describe_since(first[0].since_ms)}" if first else ""
-    return f"{total} {'waits' if total == 1 else 'wait'}{told}{', and parked work waits, too' if has_parked else ''}"
+    return f"{plural(total, 'waits', 'wait')}{told}{', and parked work waits, too' if has_parked else ''}"
 
 
 def _describe_lease(left_ms: int | None) -> str:

@@ -37,6 +37,7 @@ from coord_core.replica import (
 from coord_core.server.auth.audit import Audited, audit_line
 from coord_core.server.log_limiter import LogLimiter
 from coord_core.server.loop_stats import LoopStats
+from coord_core.text import plural
 from coord_core.types import NodeId
 
 logger = logging.getLogger("coord.server")
@@ -139,13 +140,13 @@ def _cluster_line(fact: _ClusterEvent, status: ReplicaStatus) -> _LogLine:
         case LeaderReady(term, _, sessions):
             return (
                 logging.INFO,
-                f"leads in term {term} and takes commands; the cluster has {sessions} session{_plural_suffix(sessions)}",
+                f"leads in term {term} and takes commands; the cluster has {plural(sessions, 'session')}",
             )
         case SessionsEnded(index, ended, expired):
             level, how = (logging.INFO, "expired") if expired else (logging.DEBUG, "closed")
             return (
                 level,
-                f"ended {len(ended)} {how} session{_plural_suffix(len(ended))} in entry {index}: {', '.join(map(str, ended[:20]))}",
+                f"ended {plural(len(ended), f'{how} session')} in entry {index}: {', '.join(map(str, ended[:20]))}",
             )
         case Stalled(gap_ms):
             return logging.WARNING, f"was paused for {gap_ms} ms, so all leases last that much longer.  Is its machine overloaded?"
@@ -236,7 +237,3 @@ def _disk_line(fact: _DiskEvent, status: ReplicaStatus) -> _LogLine:
 def _member_name(node: NodeId, status: ReplicaStatus) -> str:
     """Return the name of a member; empty if there is none with this number."""
     return next((member.name for member in status.members if member.node_id == node), "")
-
-
-def _plural_suffix(count: int) -> str:
-    return "" if count == 1 else "s"

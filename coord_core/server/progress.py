@@ -8,6 +8,7 @@ from typing import Final
 from coord_core.protocol.messages import AWAITS_LEADER
 from coord_core.raft.constants import NO_INDEX
 from coord_core.replica import ReplicaStatus
+from coord_core.text import plural
 from coord_core.types import LogIndex, NodeId
 
 #: The results of a join request other than a cluster id: no response, or the other node is in no cluster yet.
@@ -122,7 +123,7 @@ def _describe_missing_entries(status: ReplicaStatus) -> str:
     missing = status.heard_commit - status.applied_index
     if status.is_copying or missing > COUNTED_MAX:
         return "copies the leader's state"
-    return "lacks 1 entry of the log" if missing == 1 else f"lacks {missing:,} entries of the log"
+    return f"lacks {plural(missing, 'entry', 'entries')} of the log"
 
 
 def _misses_majority(status: ReplicaStatus, silent: Collection[NodeId]) -> bool:

@@ -22,6 +22,7 @@ from coord_core.cli.processes import FORWARDED, not_ignored
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.cli.supervisor.starting import command_environment, command_line, not_started
 from coord_core.system.parent_death import die_with_parent
+from coord_core.text import plural
 
 #: Maximum time until there is a leader.  On a busy machine, starting the interpreters alone can take half a minute.
 START_SECONDS_MAX = 120.0
@@ -186,7 +187,7 @@ def _announce_cluster(settings: Settings, cluster: LocalCluster, *, runs_command
     if settings.output in ("json", "jsonl"):
         write_json({"url": url, "nodes": rows, "data": str(cluster.directory)})
     elif runs_command:
-        settings.note(f"coord: {len(rows)} {'node' if len(rows) == 1 else 'nodes'} at {url}")
+        settings.note(f"coord: {plural(len(rows), 'node')} at {url}")
     elif settings.output == "plain":
         write_plain([(url,), *(tuple(row.values()) for row in rows)])
     else:

@@ -8,6 +8,7 @@ import click
 from coord_core.cli.output import write_json
 from coord_core.cli.places import PLACE, own_place, shown
 from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.text import plural
 
 
 @click.command(
@@ -76,7 +77,7 @@ def recover(settings: Settings, source: Path | str, target: Path | str | None, n
             }
         )
         return
-    what = f"entries up to {found.index}, {found.sessions} session{'' if found.sessions == 1 else 's'}"
+    what = f"entries up to {found.index}, {plural(found.sessions, 'session')}"
     nodes = "" if isinstance(target, str) else f", with node {found.name} alone"
     settings.note(f"{shown(target)} has the new cluster {found.cluster}{nodes}: {what}")
     if found.index > found.committed:

@@ -43,7 +43,7 @@ const orders = new Map();
 function valueOf(cell) {
   const time = cell?.querySelector("time[datetime]");
   if (time) return Date.parse(time.dateTime) * (time.className === "since" ? -1 : 1);
-  const text = (cell?.textContent ?? "").replaceAll("\u202f", "").trim();
+  const text = (cell?.textContent ?? "").replaceAll(",", "").trim();
   if (!cell?.classList.contains("number") && !/^\d+$/.test(text)) return text === "–" ? "" : text;
   const parts = [...text.matchAll(/(\d+(?:\.\d+)?) (millisecond|second|minute|hour|day|year|B|[KMGT]iB)s?\b/g)];
   if (parts.length) return parts.reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0);

@@ -16,7 +16,7 @@ from coord_core.protocol.members import Member
 from coord_core.protocol.messages import NodeStatus
 from coord_core.server.monitoring.report import Inventory
 from coord_core.server.monitoring.view import KINDS, PageView
-from coord_core.text import escaped
+from coord_core.text import escaped, plural
 
 #: The Content-Security-Policy header.  It allows only the page's inline style.
 SECURITY = "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; frame-ancestors 'none'"
@@ -68,7 +68,7 @@ def page(inventory: Inventory, console: str = "") -> str:
         *_health_banners(status),
         _nodes_table(status),
         *(_resource_sections(inventory) if view.shows_names else [f"<p class=quiet>{_escape(_NAMES_HIDDEN_HINT)}</p>"]),
-        f"<p class=quiet>{status.sessions} session{_plural_suffix(status.sessions)}.</p>",
+        f"<p class=quiet>{plural(status.sessions, 'session')}.</p>",
     ]
     return _PAGE_TEMPLATE.format(refresh=refresh, title=f"coord: {_escape(status.node)}", body="\n".join(body))
 
@@ -81,7 +81,7 @@ def _health_banners(status: NodeStatus) -> Iterator[str]:
     if not verdict.findings:
         where = f"The data is in {status.engine}. " if status.engine else ""
         more = verdict.tolerates
-        spare = f"Tolerates {more} more node failure{_plural_suffix(more)}." if more else "There is only one node."
+        spare = f"Tolerates {plural(more, 'more node failure')}." if more else "There is only one node."
         yield _banner("good", f"Healthy. {where}{spare}")
 
 
@@ -208,7 +208,3 @@ def _cells(tag: str, values: Iterable[object]) -> str:
 
 def _escape(text: str) -> str:
     return escape(escaped(text))
-
-
-def _plural_suffix(count: int) -> str:
-    return "" if count == 1 else "s"

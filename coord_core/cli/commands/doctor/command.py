@@ -12,7 +12,7 @@ from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import console, write_json, write_plain
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.health.verdict import ERROR, Finding
-from coord_core.text import escaped
+from coord_core.text import escaped, plural
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -104,7 +104,7 @@ def _print_results(settings: Settings, rows: Sequence[_ResultRow], findings: int
         out = console(color=settings.color)
         for row in rows:
             out.print(_format_row(row))
-        out.print(f"{findings} finding{'' if findings == 1 else 's'}" if findings else "nothing is wrong")
+        out.print(plural(findings, "finding") if findings else "nothing is wrong")
 
 
 def _row_as_json(row: _ResultRow) -> dict[str, str]:

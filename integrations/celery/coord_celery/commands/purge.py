@@ -17,13 +17,12 @@ from celery import Celery
 from coord_celery.commands.pause import find_limit
 from coord_celery.commands.purged_calls import Purger
 from coord_celery.commands.table import table
-from coord_celery.monitoring.problem import plural
 from coord_celery.paths import is_spare
 from coord_celery.reports.queues import declared_queues
 from coord_celery.waiting.purge import Backlog, Selection, WaitingCall, limits_by_task
 from coord_core import errors
 from coord_core.protocol.parking import PIECES_PURGED_MAX
-from coord_core.text import escaped
+from coord_core.text import escaped, plural
 
 _AGAIN = "run the command again for the remaining calls"
 
@@ -144,7 +143,7 @@ def _deferred_signals() -> Iterator[list[int]]:
 def _report_deleted(purger: Purger) -> None:
     click.echo(f"purged {_waiting_calls(purger.deleted)}")
     if purger.missed:
-        click.echo(f"{plural(purger.missed, 'call', 'calls')} stopped waiting in the meantime, and may have run")
+        click.echo(f"{plural(purger.missed, 'call')} stopped waiting in the meantime, and may have run")
     if purger.recording_error is not None:
         click.echo(escaped(f"the console may not show the calls as revoked: {purger.recording_error}"), err=True)
     if purger.unfinished:
@@ -167,4 +166,4 @@ def _report_remaining(backlog: Backlog) -> None:
 
 
 def _waiting_calls(count: int) -> str:
-    return plural(count, "waiting call", "waiting calls")
+    return plural(count, "waiting call")

@@ -13,7 +13,7 @@ from coord_celery.monitoring.snapshot import Reserved, clear_reservation, reserv
 from coord_celery.paths import reservation_path, reservations_prefix
 from coord_core import AsyncClient
 from coord_core.cli.durations import show_duration
-from coord_core.text import escaped
+from coord_core.text import escaped, plural
 
 _COLUMNS = ("task", "key", "id", "since", "due_in")
 
@@ -87,7 +87,7 @@ def clear(ctx: click.Context, task: str | None, key: str | None, is_all: bool) -
         raise click.UsageError("give a task, or --all")
     number = sum(_clear_reservation(ctx.obj.app, each) for each in keys_of(ctx.obj.app, task, key))
     nothing = "nothing to do: no such task is queued" + ("; `queue ls` shows how to write a key" if key else "")
-    click.echo(f"freed {number} {'key' if number == 1 else 'keys'}" if number else nothing)
+    click.echo(f"freed {plural(number, 'key')}" if number else nothing)
 
 
 def _format_row(found: Reserved) -> list[str]:

@@ -22,9 +22,8 @@ from coord_core import errors
 from coord_core.client.for_plugins import AsyncDistributedLock, core_of, set_pause
 from coord_core.console.actions import Choice, Proposal, operator_route, visitor_as_owner
 from coord_core.console.plugins import Button
-from coord_core.console.rendering import plural
 from coord_core.console.visit import Visit
-from coord_core.text import command_line, parse_duration, show_duration
+from coord_core.text import command_line, parse_duration, plural, show_duration
 
 _DURATIONS = {"10m": "10 minutes", "1h": "An hour", "4h": "4 hours", "1d": "A day", "7d": "A week"}
 _BUTTONS = {"resume": "Resume…", "free": "Free the key…", "run": "Run now…"}

@@ -4,12 +4,12 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from coord_celery.monitoring.problem import LATE_S, LONG_S, START_A_WORKER, Kind, Level, Problem, ago, plural
+from coord_celery.monitoring.problem import LATE_S, LONG_S, START_A_WORKER, Kind, Level, Problem, ago
 from coord_celery.monitoring.snapshot import Snapshot, Worker
 from coord_celery.project import Project
 from coord_celery.reports.queues import BEHIND_S, MEASURE_S, QUEUES_MAX, REFRESH_S, AppReport, QueueReport
 from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, MORE_QUEUES, WorkerInfo
-from coord_core.text import command_line
+from coord_core.text import command_line, plural
 
 #: A report counts for this many seconds while its app has a worker that would renew it, and otherwise for `_JUST_MEASURED_S`.
 STALE_S = 2.5 * REFRESH_S
@@ -255,7 +255,7 @@ def check_coverage(app: App, namespace: str) -> Iterator[Problem]:
     silent_workers = [worker for worker in app.workers if not worker.is_reporting]
     if silent_workers:
         verb = "reports" if len(silent_workers) == 1 else "report"
-        statement = f"{plural(len(silent_workers), 'worker', 'workers')} of {app.name} {verb} nothing"
+        statement = f"{plural(len(silent_workers), 'worker')} of {app.name} {verb} nothing"
         to_do = "Failures and missed periodic tasks may be missing here. Workers before release 0.5 do not report: upgrade them"
         yield Problem("notice", Kind.UNKNOWN, statement, to_do, namespace, about="workers")
 

@@ -16,7 +16,7 @@ from coord_celery.monitoring.history import History
 from coord_celery.monitoring.limits import LimitState, read_limits
 from coord_celery.monitoring.namespace import Handlers, Namespace
 from coord_celery.monitoring.periodic import has_open_workflow
-from coord_celery.monitoring.problem import Problem, plural
+from coord_celery.monitoring.problem import Problem
 from coord_celery.monitoring.problems import problems_of
 from coord_celery.monitoring.projects import Projects
 from coord_celery.monitoring.schedules import read_schedules
@@ -28,6 +28,7 @@ from coord_celery.monitoring.workflows import read_holders
 from coord_celery.reports.outcomes import Runs
 from coord_celery.reports.queues import AppReport
 from coord_core import AsyncClient, errors
+from coord_core.text import plural
 
 #: Maximum number of topics that a monitor indexes.
 HISTORIES_MAX = 50
@@ -154,12 +155,12 @@ class Overview:
                 active_entries += [state for state in states if not state.entry.inactive]
 
         parts = [
-            plural(worker_count, "worker", "workers"),
-            plural(len(measured_queues), "queue", "queues"),
+            plural(worker_count, "worker"),
+            plural(len(measured_queues), "queue"),
             plural(len(self.by_name.keys() | self.runs.keys()), "kind of task", "kinds of tasks"),
         ]
         if active_entries:
-            parts.append(plural(len(active_entries), "periodic task", "periodic tasks"))
+            parts.append(plural(len(active_entries), "periodic task"))
         return f"{', '.join(parts[:-1])} and {parts[-1]}"
 
     @property

@@ -19,14 +19,14 @@ from dataclasses import dataclass, replace
 
 from coord_celery.beat.due_times import DUPLICATE
 from coord_celery.beat.election import RESTART_S
-from coord_celery.monitoring.problem import LATE_S, Kind, Level, Problem, Repair, ago, explain_error, first_names, plural, quoted
+from coord_celery.monitoring.problem import LATE_S, Kind, Level, Problem, Repair, ago, explain_error, first_names, quoted
 from coord_celery.monitoring.schedules import Entry, Schedule
 from coord_celery.monitoring.snapshot import Snapshot
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.project import Project
 from coord_celery.reports.outcomes import Outcome, Run, Runs, entry_key, kind_key, shard_path
 from coord_celery.worker.membership import BUSY
-from coord_core.text import show_duration
+from coord_core.text import plural, show_duration
 
 #: An entry that has never succeeded may take this many seconds, unless it is due again earlier.
 FIRST_RUN_S = 3600.0
@@ -383,7 +383,7 @@ def _check_beat(
     if schedule.leader is not None:
         if not overdue:
             return
-        statement = f"The beat does not publish {plural(len(overdue), 'periodic task', 'periodic tasks')}"
+        statement = f"The beat does not publish {plural(len(overdue), 'periodic task')}"
         to_do = _ADVICE[_NOT_PUBLISHED]
     elif schedule.has_just_stopped and not overdue:
         level = "notice"

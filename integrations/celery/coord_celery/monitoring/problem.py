@@ -147,11 +147,6 @@ def sentences(*texts: str) -> str:
     return ". ".join(filter(None, texts))
 
 
-def plural(number: int, one: str, many: str) -> str:
-    words = one if number == 1 else many
-    return f"{number:,} {words}"
-
-
 def first_names(names: Sequence[str], most: int = 3) -> str:
     if len(names) > most:
         names = [*names[:most], "…"]

@@ -10,10 +10,10 @@ from coord_celery.monitoring.changes import Change, with_changes
 from coord_celery.monitoring.checks import backlogs, calls, failures, keys, repeats, waits, workers
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.periodic import check_schedule
-from coord_celery.monitoring.problem import LATE_S, LEVELS, START_A_WORKER, Kind, Problem, ago, first_names, plural
+from coord_celery.monitoring.problem import LATE_S, LEVELS, START_A_WORKER, Kind, Problem, ago, first_names
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING
-from coord_core.text import command_line
+from coord_core.text import command_line, plural
 
 #: Maximum number of problems of each kind that are reported for a namespace.
 REPORTED_MAX = 5
@@ -141,6 +141,6 @@ def _check_handlers(namespace: Namespace) -> Iterator[Problem]:
         else:
             continue
 
-        events = plural(group.lag, "event", "events")
+        events = plural(group.lag, "event")
         statement = f"The event handlers of {group.name} are {events} and {ago(handlers.behind_since)} behind"
         yield Problem("warning", Kind.HANDLERS, statement, to_do, namespace.path, about="topic", subject=handlers.topic)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from coord_celery.events.details import DUPLICATE, IGNORED, PARKED
 from coord_celery.monitoring.history import RECEIVED, STARTED, FullEvent
+from coord_core.text import plural
 
 _TEXT_MAX = 300
 
@@ -73,7 +74,7 @@ def _describe_event(event: FullEvent) -> str:
     if event.type == RECEIVED:
         return f"Received, retry {event.retries}" if event.retries else "Received"
     if event.type == DUPLICATE:
-        return "1 duplicate was not sent" if event.count == 1 else f"{event.count:,} duplicates were not sent"
+        return f"{plural(event.count, 'duplicate was', 'duplicates were')} not sent"
     if event.type == PARKED:
         return "Parked"
 

@@ -6,13 +6,14 @@ from operator import attrgetter
 
 from coord_celery.monitoring.history import TaskRecord
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, ago, explain_error, plural, quoted
+from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, ago, explain_error, quoted
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.outcomes import LETTERS, RECENT_MAX, Outcome, Run, Runs, time_of
 from coord_celery.reports.pacing import success_delay_s
+from coord_core.text import plural
 
 #: This many failures in a row are reported at once.  With this many separate streaks of failures, a task fails now and then.
 FAILURES = 3
@@ -109,7 +110,7 @@ def _failing_backend(failures: Mapping[str, Run], namespace: Namespace) -> Probl
     name, last = next(iter(failures.items()))
     statement = f"Celery could not store or pass on the result of {name}"
     if len(failures) > 1:
-        statement += f" and {plural(len(failures) - 1, 'other task', 'other tasks')}"
+        statement += f" and {plural(len(failures) - 1, 'other task')}"
 
     to_do = (
         f"{quoted(last.detail)}, {ago(last.at)} ago. The error came from outside the task's code, which may have done its "
@@ -216,7 +217,7 @@ def check_retries(namespace: Namespace) -> Iterator[Problem]:
     retried.sort(key=attrgetter("retries"), reverse=True)
     for name, tasks in grouped(retried, attrgetter("name")).items():
         verb = "is" if len(tasks) == 1 else "are"
-        statement = f"{plural(len(tasks), 'task', 'tasks')} of {name} {verb} retried again and again"
+        statement = f"{plural(len(tasks), 'task')} of {name} {verb} retried again and again"
         to_do = f"Up to retry {tasks[0].retries:,}"
         for task in tasks:
             if errors[task.id]:

@@ -9,13 +9,13 @@ from operator import attrgetter
 from coord_celery.monitoring.checks.calls import clear_command, misrouted_call_of
 from coord_celery.monitoring.checks.waits import gate_text
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, Repair, ago, plural
+from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, Repair, ago
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import State, TaskInfo
 from coord_celery.project import Project
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reports.queues import MEASURE_S
-from coord_core.text import command_line
+from coord_core.text import command_line, plural
 
 #: A debounced task is reported if it has been put off for this many times its `debounce`.
 DEBOUNCES_MAX = 5
@@ -96,7 +96,7 @@ def _wrong_broker(task: TaskInfo, project: Project, namespace: Namespace) -> Pro
 
 
 def _key_of_running_task(task: TaskInfo, namespace: Namespace) -> Problem:
-    statement = f"{plural(task.duplicates, 'call', 'calls')} of {_describe_call(task)} did not run"
+    statement = f"{plural(task.duplicates, 'call')} of {_describe_call(task)} did not run"
     to_do = f"A task with this key has run for {ago(task.since)}. If it hangs, stop it: {terminate_command(task.id)}"
     repair = free_key_of(task.id, namespace)
     problem = Problem("notice", Kind.BLOCKED_KEY, statement, to_do, namespace.path, about="task", subject=task.id, repair=repair)
@@ -108,7 +108,7 @@ def _keys_of_lost_messages(tasks: Sequence[TaskInfo], namespace: Namespace, late
     task, *others = tasks
     statement = f"`delay()` sends nothing for {_describe_call(task)}"
     if others:
-        statement += f", and {plural(len(others), 'other key', 'other keys')}"
+        statement += f", and {plural(len(others), 'other key')}"
 
     to_do = (
         f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, the first call after "

@@ -6,10 +6,10 @@ from operator import attrgetter
 
 from coord_celery.monitoring.history import Delivery, TaskRecord
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import REPORTED_S, Kind, Problem, ago, plural
+from coord_celery.monitoring.problem import REPORTED_S, Kind, Problem, ago
 from coord_celery.monitoring.states import Liveness
 from coord_celery.monitoring.statistics import grouped
-from coord_core.text import command_line, show_duration
+from coord_core.text import command_line, plural, show_duration
 
 #: A message is meant to come again if its run was cut off.  That is reported when it has been started this many times.
 STARTS_MAX = 3
@@ -58,7 +58,7 @@ def _early_redelivery(repeats: Sequence[_Repeat], namespace: Namespace) -> Probl
 
     interval_s = max(1, round(copy.first - original.first))
     statement = (
-        f"{plural(len(repeats), 'call', 'calls')} of {record.name} ran more than once: the broker delivered the message again "
+        f"{plural(len(repeats), 'call')} of {record.name} ran more than once: the broker delivered the message again "
         f"after {show_duration(interval_s)}, although a worker kept it {reason}"
     )
     to_do = (

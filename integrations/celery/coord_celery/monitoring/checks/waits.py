@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LONG_S, Kind, Level, Problem, Repair, ago, plural, quoted, sentences
+from coord_celery.monitoring.problem import LONG_S, Kind, Level, Problem, Repair, ago, quoted, sentences
 from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import State, TaskInfo
 from coord_celery.paths import is_uuid, limit_of_rate, resource_at
-from coord_core.text import command_line, escaped_command
+from coord_core.text import command_line, escaped_command, plural
 
 
 class _GateInUse(NamedTuple):
@@ -174,7 +174,7 @@ def check_requeued_tasks(namespace: Namespace) -> Iterator[Problem]:
     """Report, as a notice, the waiting tasks that workers have sent back to the broker."""
     requeued = (task for task in namespace.tasks if task.state is State.WAITING and not task.path)
     for (name, reason), tasks in grouped(requeued, attrgetter("name", "detail")).items():
-        statement = f"{plural(len(tasks), 'task', 'tasks')} of {name} cannot start yet"
+        statement = f"{plural(len(tasks), 'task')} of {name} cannot start yet"
 
         to_do = f"{quoted(reason)}. "
         key, count = Counter(task.key for task in tasks).most_common(1)[0]
@@ -193,7 +193,7 @@ def check_refused_tasks(namespace: Namespace) -> Iterator[Problem]:
         if not lot.pieces or lot.path.endswith("/waiting"):
             continue
 
-        tasks = plural(lot.pieces, "waiting task", "waiting tasks")
+        tasks = plural(lot.pieces, "waiting task")
         to_do = "See `celery -A APP coord refused ls`"
         if lot.path.endswith("/refused"):
             statement = f"Workers have refused {tasks}"

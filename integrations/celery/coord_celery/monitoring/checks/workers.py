@@ -9,14 +9,14 @@ from operator import attrgetter
 from coord_celery.monitoring.checks.keys import free_key_of, terminate_command
 from coord_celery.monitoring.history import TaskRecord
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, plural, sentences
+from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, sentences
 from coord_celery.monitoring.states import RECENT_S, REDELIVERED
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.outcomes import Runs
 from coord_celery.worker.membership import IDLE, LongTask, WorkerInfo
-from coord_core.text import command_line, show_duration
+from coord_core.text import command_line, plural, show_duration
 
 #: A task is reported if it runs this many times longer than usual.
 SLOWER = 10
@@ -193,7 +193,7 @@ def _check_received_tasks(
         level = "error"
     elif running and not has_backlog:  # with a backlog, the queue's problem says the same
         name, _ = running.most_common(1)[0]
-        statement += f": {name} keeps its {plural(worker.concurrency, 'slot', 'slots')} busy"
+        statement += f": {name} keeps its {plural(worker.concurrency, 'slot')} busy"
         advice = f"If that task is long, {_PREFETCH_LESS}"
     else:
         return
