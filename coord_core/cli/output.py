@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 FORMATS = ("table", "json", "jsonl", "plain")
 OUTPUT_HELP = "Output format.  Use json, jsonl or plain in scripts."
 JSON_FORMAT = 1
-#: Maximum width of a table, in characters.
-_WIDTH_MAX = 10_000
 
 
 def write_json(document: Mapping[str, Any]) -> None:
@@ -75,5 +73,5 @@ def table(out: Console, headings: Iterable[str], rows: Iterable[Iterable[str | T
         made.add_column(heading, justify="right" if heading in right else "left", no_wrap=True)
     for row in rows:
         made.add_row(*(escaped(cell) if isinstance(cell, str) else cell for cell in row))
-    made.width = Measurement.get(out, out.options.update(max_width=_WIDTH_MAX), made).maximum
+    made.width = Measurement.get(out, out.options.update(max_width=sys.maxsize), made).maximum
     return made

@@ -155,4 +155,4 @@ def _cell(entry: ListedEntry, column: str) -> str:
         case bool(value):
             return "yes" if value else "no"
         case value:
-            return escaped(str(value))
+            return str(value)

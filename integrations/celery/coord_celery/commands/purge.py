@@ -93,7 +93,7 @@ def _check_names(kind: str, names: frozenset[str] | None, *, known: set[str]) ->
 
 def _confirm(calls: Sequence[WaitingCall]) -> None:
     counts = Counter(call.task for call in calls if not is_spare(call.piece.id))
-    for line in table(("task", "waiting"), ([escaped(name), f"{count:,}"] for name, count in counts.most_common())):
+    for line in table(("task", "waiting"), ([name, f"{count:,}"] for name, count in counts.most_common())):
         click.echo(line)
     click.confirm(f"Delete {_waiting_calls(counts.total())}? This cannot be undone", abort=True)
 

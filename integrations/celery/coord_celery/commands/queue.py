@@ -13,7 +13,7 @@ from coord_celery.monitoring.snapshot import Reserved, clear_reservation, reserv
 from coord_celery.paths import reservation_path, reservations_prefix
 from coord_core import AsyncClient
 from coord_core.cli.durations import show_duration
-from coord_core.text import escaped, plural
+from coord_core.text import plural
 
 _COLUMNS = ("task", "key", "id", "since", "due_in")
 
@@ -94,7 +94,7 @@ def _format_row(found: Reserved) -> list[str]:
     now, queued = time.time(), found.queued
     since = show_duration(now - queued.since) if queued.since else "-"
     due_in = show_duration(queued.due - now) if queued.due > now else "-"
-    return [escaped(cell) for cell in (found.resource.task, found.resource.key or "*", queued.task_id, since, due_in)]
+    return [found.resource.task, found.resource.key or "*", queued.task_id, since, due_in]
 
 
 def _format_json(found: Reserved) -> str:

@@ -105,7 +105,7 @@ def _tasks(app: Celery) -> RefusedTasks:
 def _format_row(task: RefusedTask) -> list[str]:
     why = task.why or "it may run with the present settings; the worker's log says why it did not"
     name = "-" if task.message is None else str(task.message.headers.get("task"))
-    return [escaped(cell) for cell in (task.id, name, _format_call(task.call), show_duration(task.piece.waited), why)]
+    return [task.id, name, _format_call(task.call), show_duration(task.piece.waited), why]
 
 
 def _format_call(call: Any) -> str:

@@ -148,4 +148,6 @@ def _format_row(task: TaskInfo) -> list[str]:
 
 
 def _cell(value: object) -> str:
-    return escaped(",".join(value) if isinstance(value, tuple) else str(value)) if value else "-"
+    if not value:
+        return "-"
+    return ",".join(value) if isinstance(value, tuple) else str(value)
