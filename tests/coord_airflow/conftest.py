@@ -3,6 +3,7 @@
 Airflow reads its configuration when it is first imported.  So this file sets it, before any test module is imported.
 """
 
+import asyncio
 import itertools
 import json
 import os
@@ -40,15 +41,13 @@ _namespace_numbers = itertools.count()
 @pytest.fixture(scope="session", autouse=True)
 def airflow_database() -> Iterator[None]:
     """Create Airflow's tables in a file that is deleted after the tests."""
+    from airflow.settings import dispose_async_engine
     from airflow.utils.db import initdb
-
-    from tests.coord_airflow.releases import close_async_connections, keep_api_server
 
     (HOME / "dags").mkdir()
     initdb()
-    keep_api_server()
     yield
-    close_async_connections()
+    asyncio.run(dispose_async_engine())  # At exit, Airflow would do this without an event loop, and print a traceback.
     shutil.rmtree(HOME, ignore_errors=True)
 
 
@@ -108,12 +107,8 @@ class Run:
 
 def serialize(dag: DAG) -> None:
     """Store a DAG that is in no file, because `dag.test()` reads it from the database."""
-    from tests.coord_airflow.releases import DagBag, sync_bag_to_db
-
-    if sync_bag_to_db is None:
-        return  # Airflow 3.0 and older do not read the DAG from the database
-
     from airflow.dag_processing.bundles.manager import DagBundlesManager
+    from airflow.dag_processing.dagbag import DagBag, sync_bag_to_db
 
     DagBundlesManager().sync_bundles_to_db()
     bag = DagBag(dag_folder=str(HOME / "dags"))

@@ -12,7 +12,7 @@ Probe = Callable[[], Any]
 def task_context(**other: Any) -> Any:
     """Return the context of a task without a DAG run."""
     ti = {"dag_id": "d", "run_id": "r", "task_id": "t", "map_index": -1, "try_number": 1, "id": "a", "xcom_push": lambda *_: None}
-    ti["get_first_reschedule_date"] = lambda _: None
+    ti |= {"loop": None, "get_first_reschedule_date": lambda _: None}
     return {"ti": SimpleNamespace(**{**ti, **other})}
 
 

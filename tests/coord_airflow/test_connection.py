@@ -5,22 +5,13 @@ import logging
 from typing import Any
 
 import pytest
+from airflow.sdk import Connection
 from coord_airflow.hooks.connection import parse_connection, url_of
 
 import coord_core
 from coord_core.cli.main import run
 from coord_core.client.url import parse_url
 from tests.support.typos import SECRET, STRAY
-
-try:
-    from airflow.sdk import Connection
-
-    from_uri = Connection.from_uri
-except ModuleNotFoundError, AttributeError:  # Airflow 3.0 and older
-    from airflow.models import Connection
-
-    def from_uri(uri: str, conn_id: str) -> Connection:
-        return Connection(conn_id=conn_id, uri=uri)
 
 
 @pytest.mark.parametrize(
@@ -42,7 +33,7 @@ def test_connection_fields_are_turned_into_a_url(fields: dict[str, Any], url: st
 
 def test_connection_that_is_given_as_a_uri_keeps_its_encryption():
     """Airflow turns the URI's scheme into the connection's type.  Ignoring it would send the access token without encryption."""
-    connection = from_uri("coords://:a-token@h1:7400/app?ttl=20s", conn_id="c")
+    connection = Connection.from_uri("coords://:a-token@h1:7400/app?ttl=20s", conn_id="c")
     assert url_of(connection) == "coords://a-token@h1:7400/app?ttl=20s"
 
 
@@ -50,7 +41,7 @@ def test_connection_that_is_given_as_a_uri_keeps_its_encryption():
 def test_url_from_coord_init_works_unchanged_as_a_connection(nodes: str, capsys: pytest.CaptureFixture[str]):
     assert run(["-n", "airflow", "-o", "json", "init", nodes]) == 0
     url = json.loads(capsys.readouterr().out)["url"]
-    connection = from_uri(url, conn_id="c")
+    connection = Connection.from_uri(url, conn_id="c")
     assert parse_connection(connection) == parse_url(url)
     assert connection.password == parse_url(url).token
 

@@ -11,16 +11,12 @@ import pytest
 from airflow.listeners.listener import get_listener_manager as listeners_of_server
 from airflow.plugins_manager import get_plugin_info
 from airflow.sdk import DAG, task
+from airflow.sdk.listener import get_listener_manager as listeners_of_tasks
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.plugins import events
 from coord_airflow.plugins.events import EventListener
 
 import coord_core
-
-try:
-    from airflow.sdk.listener import get_listener_manager as listeners_of_tasks
-except ModuleNotFoundError:  # Airflow 3.1 has one listener manager for servers and tasks
-    listeners_of_tasks = listeners_of_server
 
 
 @pytest.fixture

@@ -7,16 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from airflow.dag_processing.dagbag import DagBag
 from airflow.sdk import DAG
 from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
-from tests.coord_airflow.releases import DagBag, for_this_airflow, marks_of
 
 PROVIDER_DIR = Path(__file__).resolve().parents[2] / "integrations" / "airflow"
-EXAMPLES = [
-    pytest.param(path, id=path.stem, marks=marks_of(path.read_text())) for path in sorted(PROVIDER_DIR.glob("examples/*.py"))
-]
+EXAMPLES = sorted(PROVIDER_DIR.glob("examples/*.py"))
 WIDTH_MAX = 88
 
 
@@ -26,7 +24,7 @@ def blocks() -> Iterator[Any]:
         text = page.read_text()
         for block in re.finditer(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
             line = text.count("\n", 0, block.start()) + 1
-            yield pytest.param(block[1], id=f"{page.name}:{line}", marks=marks_of(block[1]))
+            yield pytest.param(block[1], id=f"{page.name}:{line}")
 
 
 @pytest.fixture
@@ -42,7 +40,7 @@ def agent(client: coord_core.Client) -> Iterator[None]:
 def test_code_block_in_the_docs_is_a_dag_file_that_runs(block: str, tmp_path: Path, agent: None, run: Any):
     """A reader must be able to copy it unchanged: with its imports, and narrow enough for any editor."""
     assert max(map(len, block.splitlines())) <= WIDTH_MAX
-    (tmp_path / "page.py").write_text(for_this_airflow(block))
+    (tmp_path / "page.py").write_text(block)
     bag = DagBag(dag_folder=str(tmp_path))
     assert bag.import_errors == {}
     assert bag.dags
@@ -52,10 +50,10 @@ def test_code_block_in_the_docs_is_a_dag_file_that_runs(block: str, tmp_path: Pa
 
 
 @pytest.mark.quick(1)
-@pytest.mark.parametrize("path", EXAMPLES)
+@pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_example_runs(path: Path, tmp_path: Path, agent: None, run: Any):
     copy = tmp_path / path.name
-    copy.write_text(for_this_airflow(path.read_text()))
+    copy.write_text(path.read_text())
     dags = [found for found in runpy.run_path(str(copy)).values() if isinstance(found, DAG)]
     states = [state for dag in dags for state in run(dag).states.values()]
     assert set(states) == {"success"}

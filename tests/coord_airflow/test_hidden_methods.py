@@ -6,14 +6,12 @@ from airflow.providers.standard.operators.bash import BashOperator
 from airflow.providers.standard.operators.python import PythonOperator
 from coord_airflow.fence import FenceMixin
 
-from tests.coord_airflow.releases import needs_watchers
 from tests.support.hidden_methods import classes_of, hidden_methods, is_mixin
 
 #: Users combine this class with any operator.
 COMBINED_WITH = {FenceMixin: [BashOperator, PythonOperator, SQLExecuteQueryOperator]}
 
 
-@needs_watchers  # older releases of Airflow cannot import all modules
 def test_no_attribute_hides_a_method():
     classes = classes_of(coord_airflow)
     assert [line for kind in classes for line in hidden_methods(kind, *COMBINED_WITH.get(kind, []))] == []

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from airflow.providers_manager import ProvidersManager
-from coord_airflow.compat import AirflowSkipException
+from airflow.sdk.exceptions import AirflowSkipException
+from airflow.sdk.providers_manager_runtime import ProvidersManagerTaskRuntime
 from coord_airflow.holding import held_by_another
 from coord_airflow.hooks.coord import CoordHook
 
@@ -102,11 +103,7 @@ def test_connection_test_reports_success_and_failure(client: coord_core.Client, 
 def test_airflow_accepts_the_provider_description():
     """Airflow checks the provider's description against its schema, and leaves out the parts that do not match."""
     assert "coord-core" in ProvidersManager().providers
-    try:
-        from airflow.sdk.providers_manager_runtime import ProvidersManagerTaskRuntime as Manager
-    except ModuleNotFoundError:  # Airflow 3.1 and older
-        Manager = ProvidersManager
-    hook = Manager().hooks["coord"]
+    hook = ProvidersManagerTaskRuntime().hooks["coord"]
     assert hook is not None
     assert hook.hook_class_name == "coord_airflow.hooks.coord.CoordHook"
 

@@ -1,15 +1,11 @@
 """What importing this package needs, and what it costs Airflow each time it parses a DAG file."""
 
-import ast
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-
-from tests.coord_airflow.releases import needs_watchers
 
 PROVIDER_DIR = Path(__file__).resolve().parents[2] / "integrations" / "airflow"
 
@@ -32,7 +28,6 @@ print(json.dumps([connected, sorted(set(sys.modules) - before)]))
 
 
 @pytest.mark.more
-@needs_watchers  # one of the examples uses an asset watcher
 def test_parsing_a_dag_file_opens_no_socket_and_does_not_import_the_client():
     """Importing the client would take more than ten times as long as the rest of the package."""
     command = [sys.executable, "-c", IMPORT_SCRIPT, str(PROVIDER_DIR)]
@@ -51,32 +46,31 @@ def test_provider_can_be_described_while_airflow_is_being_imported():
     assert subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout == "[]\n"
 
 
-#: Modules of Airflow that this package may import from anywhere: all supported releases have them, with the names used here.
-STABLE_MODULES = {
-    "airflow.api_fastapi.auth.managers.models.resource_details",
-    "airflow.api_fastapi.core_api.security",
-    "airflow.listeners",
-    "airflow.models.dagrun",
-    "airflow.models.taskinstance",
-    "airflow.providers.common.messaging.providers.base_provider",
-    "airflow.sdk",
-    "airflow.triggers.base",
-    "airflow.utils.session",
-}
+#: Does what Airflow 3.3 does in each process, and then what DAG files do.
+OLD_AIRFLOW_SCRIPT = """
+import importlib, importlib.metadata, sys
+import airflow
+
+airflow.__version__ = "3.3.2"
+for entry in importlib.metadata.distribution("coord-core").entry_points:
+    if "airflow" in entry.group:
+        entry.load()()
+from coord_airflow.policy import leader_only
+
+for name in sys.argv[1:]:
+    try:
+        importlib.import_module(f"coord_airflow.{name}")
+    except ImportError as error:
+        print(f"{name}: {error}")
+"""
 
 
-def test_names_that_moved_between_releases_are_imported_through_one_module():
-    """A developer has only one release of Airflow installed, and would not notice an import that fails in another."""
-    others = [path for path in PROVIDER_DIR.glob("coord_airflow/**/*.py") if path.name not in ("compat.py", "internals.py")]
-    modules = {str(node.module) for path in others for node in imports(ast.parse(path.read_text()))}
-    assert {module for module in modules if module.startswith("airflow")} <= STABLE_MODULES
-
-
-def imports(node: ast.AST) -> Iterator[ast.ImportFrom]:
-    """Yield the imports that run: not those for type checkers only."""
-    if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
-        return
-    if isinstance(node, ast.ImportFrom):
-        yield node
-    for child in ast.iter_child_nodes(node):
-        yield from imports(child)
+@pytest.mark.more
+def test_older_airflow_loads_the_plugins_and_refuses_all_that_dags_use():
+    package = PROVIDER_DIR / "coord_airflow"
+    paths = [path for folder in ("hooks", "operators", "sensors", "triggers") for path in package.glob(f"{folder}/[a-z]*.py")]
+    names = [f"{path.parent.name}.{path.stem}" for path in paths] + ["decorators", "fence", "sections"]
+    names.remove("sensors.base")  # It has nothing of coord's.
+    done = subprocess.run([sys.executable, "-c", OLD_AIRFLOW_SCRIPT, *names], check=True, capture_output=True, text=True)
+    error = "coord needs Airflow 3.4 or newer, and this is Airflow 3.3.2: upgrade Airflow, or install coord 0.9.0"
+    assert done.stdout.splitlines()[-len(names) :] == [f"{name}: {error}" for name in names]

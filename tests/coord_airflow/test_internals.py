@@ -16,12 +16,11 @@ from unittest.mock import Mock
 import pytest
 from airflow.providers.standard.operators.hitl import ApprovalOperator
 from airflow.providers.standard.operators.python import BranchPythonOperator, ShortCircuitOperator
-from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOperator
 from airflow.providers.standard.sensors.time_delta import TimeDeltaSensor
 from airflow.providers.standard.triggers.file import FileDeleteTrigger, FileTrigger
 from airflow.sdk import DAG, Asset, BaseOperator, Context, TaskGroup, task
+from airflow.sdk.exceptions import TaskDeferred
 from coord_airflow import decorators, guard, hold_limit, internals
-from coord_airflow.compat import AIRFLOW, TaskDeferred
 from coord_airflow.policy import TASK_ID, leader_only
 from coord_airflow.sections import locked_section
 from coord_airflow.triggers.renewing import RenewingTrigger
@@ -58,8 +57,7 @@ def source_of(module: str) -> str:
 def test_each_internal_name_in_use_is_listed():
     used = arguments_of("is_a") | arguments_of("lookup") | arguments_of("ask_supervisor")
     assert len(used) > 15
-    not_in_all_releases = {"CronPartitionTimetable", "get_enclosing_loop", "TopicEventTrigger"}
-    assert used - not_in_all_releases <= {*internals.NAMES, *OPERATORS}
+    assert used - {"TopicEventTrigger"} <= {*internals.NAMES, *OPERATORS}
 
 
 def test_no_other_module_compares_class_names_or_imports_internals():
@@ -77,7 +75,6 @@ def test_this_airflow_has_each_listed_name(name: str):
         assert found.__name__ == name
 
 
-@pytest.mark.skipif(AIRFLOW < (3, 2), reason="this Airflow has no queues for triggers")
 @pytest.mark.parametrize(("kind", "queue"), [(FileTrigger, "etl"), (FileDeleteTrigger, None)])
 def test_trigger_keeps_its_queue_in_a_section(kind: Any, queue: str | None, monkeypatch: Any):
     monkeypatch.setenv("AIRFLOW__TRIGGERER__QUEUES_ENABLED", "True")
@@ -100,10 +97,10 @@ def test_coord_knows_how_this_airflow_marks_failed_triggers_and_test_runs():
 
 
 def test_this_airflow_has_the_names_that_coord_reads_with_a_default():
-    """Not all releases or all tasks have them, so `require_all` cannot check them."""
+    """Not all tasks have them, so `require_all` cannot check them."""
     assert BaseOperator.partial(task_id="load", retries=7).expand_kwargs([{}]).partial_kwargs["retries"] == 7
     assert "triggering_user_name" in import_module("airflow.sdk.api.datamodels._generated").DagRun.model_fields
-    assert AIRFLOW < (3, 2) or hasattr(internals.lookup("RuntimeTaskInstance"), "get_dag")
+    assert hasattr(internals.lookup("RuntimeTaskInstance"), "get_dag")
     assert "task_reschedule_count" in Context.__annotations__
     assert internals.setting_of(DAG("d", schedule="0 * * * *").timetable, "expression") == "0 * * * *"
     assert internals.setting_of(DAG("d", schedule=timedelta(days=1)).timetable, "delta") == timedelta(days=1)
@@ -113,9 +110,7 @@ def test_classes_that_users_get_match_by_their_names():
     schedules = {"DeltaMixin": timedelta(days=1), "OnceTimetable": "@once", "ContinuousTimetable": "@continuous"}
     pairs = [(type(DAG("d", schedule=given, max_active_runs=1).timetable), name) for name, given in schedules.items()]
     pairs += [(BranchPythonOperator, "SkipMixin"), (ShortCircuitOperator, "SkipMixin"), (ApprovalOperator, "HITLOperator")]
-    with pytest.raises(BaseException) as trigger:
-        TriggerDagRunOperator(task_id="start", trigger_dag_id="other").execute({"ti": Mock(), "task_instance": Mock()})
-    pairs += [(task.branch(lambda: None).operator_class, "SkipMixin"), (trigger.type, "DagRunTriggerException")]
+    pairs += [(task.branch(lambda: None).operator_class, "SkipMixin")]
     assert [name for kind, name in pairs if not internals.is_a(kind, name)] == []
 
 

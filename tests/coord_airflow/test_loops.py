@@ -18,9 +18,6 @@ from coord_airflow.sensors.leader import LeaderSensor
 from coord_airflow.session import hashed_path
 
 from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture
-from tests.coord_airflow.releases import needs_loops
-
-pytestmark = needs_loops
 
 
 def payloads(client) -> list[str]:
@@ -69,7 +66,7 @@ def test_mapped_task_publishes_each_item_in_each_iteration(client, run):
 
 
 def test_first_iteration_and_tasks_outside_a_loop_keep_their_released_keys(client, run):
-    """A task that an earlier release has run, and that is retried after an upgrade, must not publish again."""
+    """The cluster has stored these keys.  A task that is retried after an upgrade must not publish again."""
 
     def publish_as_released(context):
         ti = context["ti"]

@@ -17,7 +17,6 @@ from coord_airflow.templates import path_template
 
 from coord_core import InvalidRequest
 from coord_core.client.arguments import full_path
-from tests.coord_airflow.releases import needs_watchers
 
 #: Each class, its argument that is a path, and the other arguments that it needs.
 KINDS: list[tuple[Any, str, dict[str, Any]]] = [
@@ -74,7 +73,6 @@ def test_decorator_refuses_an_invalid_path():
             locked(wrong)
 
 
-@needs_watchers
 def test_watcher_refuses_an_invalid_path():
     from coord_airflow.triggers.watch import TopicEventTrigger
 

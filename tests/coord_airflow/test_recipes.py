@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from airflow.dag_processing.dagbag import DagBag
 from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
 from coord_core.server.ports import reserve
-from tests.coord_airflow.releases import DagBag
 from tests.docs.pages import blocks_of
 from tests.support.recipe_node import production_node
 from tests.support.waiting import until

@@ -16,7 +16,7 @@ import pytest
 from airflow.api_fastapi.app import create_app, get_auth_manager
 from airflow.api_fastapi.auth.managers.simple.user import SimpleAuthManagerUser
 from airflow.sdk import DAG, TaskGroup
-from coord_airflow.compat import AIRFLOW
+from airflow.serialization.serialized_objects import DagSerialization
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.plugins.page import show
 from coord_airflow.sensors.lock import LockSensor
@@ -24,14 +24,8 @@ from coord_airflow.sensors.semaphore import SemaphoreSensor
 from fastapi.testclient import TestClient
 
 import coord_core
-from tests.coord_airflow.releases import has_form, needs_watchers
 from tests.support.access_cluster import Cluster
 from tests.support.waiting import until
-
-try:
-    from airflow.serialization.serialized_objects import DagSerialization
-except ImportError:  # Airflow 3.1
-    from airflow.serialization.serialized_objects import SerializedDAG as DagSerialization
 
 
 @pytest.fixture(scope="module")
@@ -157,9 +151,7 @@ def test_page_shows_control_characters_escaped(client: coord_core.Client, browse
     assert r"<td>/orders\n\x1b[2J</td><td>\u202eload</td>" in page.text
 
 
-@pytest.mark.parametrize(
-    "name", ["sensors.holding", "triggers.base", "plugins.events", pytest.param("triggers.watch", marks=needs_watchers)]
-)
+@pytest.mark.parametrize("name", ["sensors.holding", "triggers.base", "plugins.events", "triggers.watch"])
 def test_log_lines_escape_names(name: str):
     """A lock's holder chooses its label, and another task's log shows it."""
     logger = logging.getLogger(importlib.import_module(f"coord_airflow.{name}").__name__)
@@ -176,7 +168,6 @@ def test_page_reports_a_missing_connection(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.more
-@has_form
 def test_connection_that_is_created_in_the_form_can_be_tested_there(node: str, client: coord_core.Client, browser: TestClient):
     admin = credentials("ADMIN")
     kinds = browser.get("/ui/connections/hook_meta", headers=admin).json()
@@ -192,12 +183,10 @@ def test_connection_that_is_created_in_the_form_can_be_tested_there(node: str, c
 def press_test(browser: TestClient, name: str, **fields: Any) -> Any:
     """Store a connection, and test it with the request that Airflow's web interface sends.  Return the response."""
     admin = credentials("ADMIN")
-    stored = browser.post("/api/v2/connections", headers=admin, json={"connection_id": name, "conn_type": "coord"} | fields).json()
-    body = {key: stored[key] or "" for key in ("connection_id", "conn_type", "host", "login", "password", "schema")}
-    body |= {"extra": stored["extra"] or "{}", "port": stored["port"] or 0}
-    if AIRFLOW >= (3, 4):
-        body = {"connection_id": name}
-    return browser.post("/api/v2/connections/test", headers=admin, json=body)
+    browser.post(
+        "/api/v2/connections", headers=admin, json={"connection_id": name, "conn_type": "coord"} | fields
+    ).raise_for_status()
+    return browser.post("/api/v2/connections/test", headers=admin, json={"connection_id": name})
 
 
 @pytest.mark.more
@@ -210,7 +199,6 @@ def test_connection_without_a_port_can_be_tested(node: str, client: coord_core.C
     assert all("test of" not in str(row.owner) for row in client.list_sessions().rows)
     with coord_core.connect(f"coord://{node}/probe") as probe:
         assert not probe.list_locks().rows
-    assert browser.post("/api/v2/connections/test", headers=credentials("ADMIN"), json=[0]).status_code == 422
     assert browser.get("/api/v2/plugins", headers=credentials("ADMIN")).status_code == 200
 
 

@@ -7,7 +7,6 @@ from coord_airflow.operators.topic import TopicPublishOperator
 
 import coord_core
 from tests.coord_airflow.lock_tasks import task_context
-from tests.coord_airflow.releases import needs_watchers
 
 
 def test_later_try_does_not_publish_again_but_another_run_does(client: coord_core.Client):
@@ -18,7 +17,6 @@ def test_later_try_does_not_publish_again_but_another_run_does(client: coord_cor
     assert len(client.topic("/orders").read()) == 2
 
 
-@needs_watchers
 async def test_event_covers_a_limited_number_of_messages(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     from coord_airflow.triggers.watch import TopicEventTrigger
 

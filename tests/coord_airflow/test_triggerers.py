@@ -10,9 +10,9 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from airflow.sdk.exceptions import TaskDeferred
 from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
 from airflow.triggers.base import TriggerEvent
-from coord_airflow.compat import TaskDeferred
 from coord_airflow.runs.lease import Lease, is_usable
 from coord_airflow.session import TaskSession
 from coord_airflow.triggers import holding
@@ -208,7 +208,7 @@ async def test_trigger_whose_lease_has_expired_waits_before_its_event(client: co
 async def test_trigger_that_is_cancelled_twice_stops_renewing_its_session(
     client: coord_core.Client, monkeypatch: pytest.MonkeyPatch
 ):
-    """Airflow 3.1 cancels a trigger every second until it has ended, also during a slow hand-off."""
+    """A triggerer that shuts down cancels all asyncio tasks, also that of a trigger in a slow hand-off."""
     clients = []
 
     async def hand_off_slowly(self: coord_core.AsyncClient, *_: Any) -> None:

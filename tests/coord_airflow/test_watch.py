@@ -4,13 +4,11 @@ import asyncio
 import os
 
 import pytest
+from airflow.triggers.shared_stream import AdvanceItem, AdvanceOutcome
+from coord_airflow.triggers.watch import TopicEventTrigger
 
 import coord_core
 from tests.support.waiting import until
-
-pytest.importorskip("airflow.triggers.shared_stream", reason="asset watchers need Airflow 3.3")
-from airflow.triggers.shared_stream import AdvanceItem, AdvanceOutcome
-from coord_airflow.triggers.watch import TopicEventTrigger
 
 STORED, FAILED = AdvanceOutcome(acked=1, failed=0), AdvanceOutcome(acked=0, failed=1)
 

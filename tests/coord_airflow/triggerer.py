@@ -8,7 +8,6 @@ from pkgutil import resolve_name
 from typing import Any
 
 from airflow.triggers.base import BaseTrigger, TriggerEvent
-from coord_airflow.compat import AIRFLOW
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.session import TaskSession
@@ -26,7 +25,7 @@ class Triggerer:
     def __init__(self, trigger: SessionTrigger, ti: Any = None) -> None:
         classpath, arguments = trigger.serialize()
         self._trigger: SessionTrigger = resolve_name(classpath)(**json.loads(json.dumps(arguments)))
-        vars(self._trigger)["_task_instance" if AIRFLOW >= (3, 3) else "task_instance"] = ti
+        vars(self._trigger)["_task_instance"] = ti
         self._running = asyncio.create_task(self._await_first_event())
         self._is_killed = False
 

@@ -1,9 +1,9 @@
 """The claims of Airflow's DAG runs, for the provider, the agent and `coord airflow-claims`.  It does not need Airflow.
 
 A claim is a value below `CLAIMS`.  `coord_airflow.leader_check` writes it, as the JSON list `[deployment, DAG, run, outcome]`.
-Release 0.4.0 writes no outcome.
+Stored claims of 0.4.0 have no outcome.
 
-Rule: that list must not grow, because earlier releases could not read it.  Further facts have values of their own.
+Rule: that list must not grow, because a deployment with 0.9.0 could not read it.  Further facts have values of their own.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ class Claim:
     deployment: str = ""
     dag_id: str = ""
     run_id: str = ""
-    #: "running" until the run is known to have ended, then "success" or "failed".  Empty for a claim of release 0.4.0.
+    #: "running" until the run is known to have ended, then "success" or "failed".  Empty for a stored claim of 0.4.0.
     outcome: str = ""
 
 

@@ -23,7 +23,6 @@
     get_provider_info   describes this package to Airflow
     default_args        what the tasks that coord adds inherit
     internals           all that Airflow does not document, such as running a check before the code of a task
-    compat              names of Airflow that moved between its releases
 
 Rule: Airflow parses DAG files again and again.  So the modules that DAG files import open no connection, and load neither the
 client nor a trigger.  The functions that need those import them (`coord_core` loads its names when they are first used).

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 import jinja2
+from airflow.sdk import DAG
 from jinja2.meta import find_undeclared_variables
 from jinja2.nodes import Name
 
-from coord_airflow.compat import AIRFLOW, OPERATORS
 from coord_airflow.internals import NAMES, is_a
 from coord_core.text import escape_log
 
@@ -32,8 +32,8 @@ escape_log(__name__)
 SUBPROCESS_OPERATORS = ("PythonVirtualenvOperator", "ExternalPythonOperator")
 #: Names the file with the section's locks.  The environment itself is too small for them, and too often logged for `params`.
 _FILE_VARIABLE = "COORD_AIRFLOW_SECTION"
-#: The title of a task's process on a worker, in Airflow 3 and 2.
-_TASK_TITLE = re.compile(r"airflow worker -- [0-9a-f]{8}-|airflow task runner")
+#: The title of a task's process on a worker.
+_TASK_TITLE = re.compile(r"airflow worker -- [0-9a-f]{8}-")
 #: Template variables that differ between a task and the one that took its lock.
 _TASK_VARIABLES = {"task", "task_instance", "task_instance_key_str", "ti"}
 
@@ -104,8 +104,7 @@ def _plain_variables(context: Any) -> dict[str, Any]:
 
 def is_child_of_task() -> bool:
     """Return whether an Airflow task has started this process, directly or not."""
-    # The script of `SUBPROCESS_OPERATORS` sets both.  Airflow 2 has only the second.
-    if "PYTHON_OPERATORS_VIRTUAL_ENV_MODE" in os.environ or hasattr(sys.modules["__main__"], "virtualenv_string_args"):
+    if "PYTHON_OPERATORS_VIRTUAL_ENV_MODE" in os.environ:  # The script of `SUBPROCESS_OPERATORS` sets it.
         return True
     if hasattr(sys.modules.get(NAMES["SUPERVISOR_COMMS"]), "SUPERVISOR_COMMS"):
         return False  # This is Airflow's own process, for example in a callback.
@@ -127,10 +126,6 @@ def _ancestor_titles() -> Iterator[str]:
 def require_section_lock(function: str, name: str, arguments: Mapping[str, Any], coord_conn_id: str) -> None:
     """Raise a `RuntimeError` unless the task's section has the lock.  `name`: a template, which can use the `arguments`."""
     problem = f"{function} is @locked, but cannot take a lock in a process that a task has started, which has no task context"
-    if AIRFLOW < OPERATORS:  # It has no sections.
-        raise RuntimeError(f"{problem}: call it from an ordinary @task")
-    from airflow.sdk import DAG
-
     section = _read_section()
     environment = DAG("coord").get_template_env()  # It has Airflow's filters, such as `ds`.
     variables = {**section["variables"], **arguments}

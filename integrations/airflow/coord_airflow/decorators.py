@@ -9,16 +9,17 @@ import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterator
-from copy import copy
 from multiprocessing import parent_process
 from types import MappingProxyType
 from typing import Any, Literal
 
+from airflow.sdk import get_current_context
+
 from coord_airflow.child_process import SUBPROCESS_OPERATORS, is_child_of_task, require_section_lock
-from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowException, get_current_context
 from coord_airflow.holding import render_order
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import is_a
+from coord_airflow.runs.slots import waiting_since, yielding_slot
 from coord_airflow.session import Seconds, duration, label_of, one_of
 from coord_airflow.templates import path_template, template, text
 from coord_core.system.signatures import read_signature
@@ -107,21 +108,14 @@ def locked[T](
                 yield call(stand_in)
                 return
             task: Any = context["task"]
-            names = copy(context)  # in Airflow 2, `dict(context)` would log warnings about deprecated keys
-            names.update(arguments.arguments)
+            names = {**context, **arguments.arguments}
             path = text("name", task.render_template(name, names))
             options: Any = {"timeout": timeout, "label": label_of(context["ti"]), "on_busy": on_busy}
             options["order"] = render_order(task, order, names)
             hook = CoordHook(coord_conn_id)
             # Airflow runs a rescheduled task again from its start.  So the function may give up its worker slot while it waits for
             # the lock only if the function is the whole task.
-            if (
-                AIRFLOW >= OPERATORS
-                and getattr(task, "python_callable", None) is wrapper
-                and not getattr(task, "reschedule", False)
-            ):
-                from coord_airflow.runs.slots import waiting_since, yielding_slot
-
+            if getattr(task, "python_callable", None) is wrapper and not getattr(task, "reschedule", False):
                 hook._while_waiting = functools.partial(yielding_slot, context)
                 if timeout is not None and context.get("task_reschedule_count"):
                     options["timeout"] = max(0.0, waiting_since(context) + duration("timeout", timeout) - time.time())
@@ -141,7 +135,7 @@ def _current_task_context() -> Any:
     """Return the context of the task that runs in this process, or None if there is none."""
     try:
         return get_current_context()
-    except RuntimeError, AirflowException:
+    except RuntimeError:
         return None
 
 

@@ -1,23 +1,16 @@
 """Describes this package to Airflow, without importing the modules that it names.
 
-Airflow imports some of them to check them, so it gets only those that work in its release.
+Rule: it imports nothing of Airflow, which may call `get_provider_info` before its own import has ended.
 """
 
 from importlib.metadata import version
 from typing import Any
 
-from coord_airflow.compat import AIRFLOW, OPERATORS, WATCHERS
-
 _NAME = "coord"
 
 
 def get_provider_info() -> dict[str, Any]:
-    info: dict[str, Any] = {**_COMMON_INFO, "versions": [version("coord-core")]}
-    if AIRFLOW >= OPERATORS:
-        info |= _OPERATOR_INFO
-    if AIRFLOW >= WATCHERS:
-        info |= _WATCHER_INFO
-    return info
+    return {**_INFO, "versions": [version("coord-core")]}
 
 
 def _describe_modules(*names: str) -> list[dict[str, Any]]:
@@ -71,7 +64,7 @@ _OPTIONS = {
     ),
 }
 
-_COMMON_INFO = {
+_INFO = {
     "package-name": "coord-core",
     "name": _NAME,
     "description": "Distributed locks, leader elections and durable topics for DAGs, also across Airflow deployments.",
@@ -79,16 +72,9 @@ _COMMON_INFO = {
     "hooks": _describe_modules("hooks.coord"),
     "connection-types": [_CONNECTION],
     "config": {"coord": {"description": "The name of this Airflow deployment, and the topic for its events.", "options": _OPTIONS}},
-}
-
-_OPERATOR_INFO = {
     "operators": _describe_modules("operators.leader", "operators.lock", "operators.semaphore", "operators.topic"),
     "sensors": _describe_modules("sensors.leader", "sensors.lock", "sensors.semaphore", "sensors.topic"),
-    "triggers": _describe_modules("triggers.leader", "triggers.lock", "triggers.semaphore", "triggers.topic"),
     "extra-links": ["coord_airflow.links.StatusLink"],
-}
-
-_WATCHER_INFO = {
     "triggers": _describe_modules("triggers.leader", "triggers.lock", "triggers.semaphore", "triggers.topic", "triggers.watch"),
     "queues": ["coord_airflow.queues.topic.CoordMessageQueueProvider"],
 }

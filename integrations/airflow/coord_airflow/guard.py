@@ -21,9 +21,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from airflow.sdk import Context
+from airflow.sdk.exceptions import AirflowTaskTimeout, DagRunTriggerException, TaskDeferred
 
 from coord_airflow.child_process import sharing_locks
-from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
 from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.holding import locks_of_task, name_of, presence
 from coord_airflow.hooks.coord import CoordHook
@@ -49,7 +49,7 @@ escape_log(__name__)
 #: The method name with which Airflow resumes a task only to fail it, because its trigger has failed.
 _FAIL_METHOD = "__fail__"
 #: The method name with which Airflow resumes a task that waited for its lock in the triggerer.  The start time of the wait is
-#: appended.  No task has such a method: the guard makes Airflow run the task from the start.
+#: appended, except in tasks that 0.3.0 has stored.  No task has such a method: the guard makes Airflow run the task from the start.
 _START_METHOD = "coord_start"
 #: The timeout for taking the `presence` lock, which shows other processes that this one is running.
 _PRESENCE_TIMEOUT_S = 10.0
@@ -228,11 +228,10 @@ class SectionGuard:
         except TaskDeferred as deferral:
             self._renew_in_trigger(deferral)
             raise
-        except BaseException as error:
-            if is_a(type(error), "DagRunTriggerException"):  # Keep renewing while the task waits for the DAG run that it triggers.
-                # If the lock is lost during that wait, raise `LockLost`, because Airflow would not handle `SystemExit` there.
-                self._exit_stack.enter_context(self._watchdog.watching(LockLost))
-                self._exit_stack.enter_context(before_deferral(self._renew_in_trigger))
+        except DagRunTriggerException:  # Keep renewing while the task waits for the DAG run that it triggers.
+            # If the lock is lost during that wait, raise `LockLost`, because Airflow would not handle `SystemExit` there.
+            self._exit_stack.enter_context(self._watchdog.watching(LockLost))
+            self._exit_stack.enter_context(before_deferral(self._renew_in_trigger))
             raise
 
     def _renew_in_trigger(self, deferral: TaskDeferred) -> None:

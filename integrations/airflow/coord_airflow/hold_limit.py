@@ -9,8 +9,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from airflow.sdk import BaseOperator, Context
+from airflow.sdk.exceptions import AirflowRescheduleException
 
-from coord_airflow.compat import AirflowRescheduleException
 from coord_airflow.internals import listen
 from coord_airflow.session import QUARANTINE_S
 
@@ -68,8 +68,6 @@ class HoldLimit(BaseOperator):
             raise AirflowRescheduleException(datetime.now(UTC) + timedelta(seconds=START_AGAIN_AFTER_S))
 
     def _is_paused(self, ti: Any) -> bool:
-        if not hasattr(ti, "get_dag"):
-            return False  # Airflow 3.1 cannot report whether a DAG is paused
         try:
             return bool(ti.get_dag(ti.dag_id).is_paused)
         except Exception as error:  # noqa: BLE001 -- the task can go on without the answer

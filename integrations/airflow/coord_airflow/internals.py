@@ -15,17 +15,8 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
-from coord_airflow.compat import AIRFLOW
-
 _RUNNER, _DEFINITIONS = "airflow.sdk.execution_time.task_runner", "airflow.sdk.definitions"
-#: Airflow 3.2 has moved these to its SDK.
-_TIMETABLES, _SKIPMIXIN, _EXCEPTIONS, _LISTENERS = (
-    (f"{_DEFINITIONS}.timetables", "airflow.sdk.bases.skipmixin", "airflow.sdk.exceptions", "airflow.sdk.listener")
-    if AIRFLOW >= (3, 2)
-    else ("airflow.timetables", "airflow.providers.standard.utils.skipmixin", "airflow.exceptions", "airflow.listeners.listener")
-)
-#: The attribute of a trigger that says whether it runs in the queue of its task.  Airflow 3.1 has no queues for triggers.
-INHERITS_QUEUE = "trigger_queue_inherited_from_task" if AIRFLOW >= (3, 4) else "supports_triggerer_queue"
+_TIMETABLES = f"{_DEFINITIONS}.timetables"
 #: The attributes that the triggerer sets on a trigger after it has created it.  Only a test can check these.
 SET_BY_TRIGGERER = ("task_instance", "trigger_id", "triggerer_job_id", "timeout_after")
 
@@ -35,17 +26,14 @@ NAMES = {
     **dict.fromkeys(("RuntimeTaskInstance", "TaskRunnerMarker"), _RUNNER),
     **dict.fromkeys(("DagContext", "TaskGroupContext"), f"{_DEFINITIONS}._internal.contextmanager"),
     **dict.fromkeys(("ContinuousTimetable", "OnceTimetable"), f"{_TIMETABLES}.simple"),
-    **({"CronPartitionTimetable": f"{_TIMETABLES}.trigger"} if AIRFLOW >= (3, 2) else {}),
-    **({"get_enclosing_loop": f"{_DEFINITIONS}._internal.loop"} if AIRFLOW >= (3, 4) else {}),
+    **dict.fromkeys(("CronPartitionTimetable", "EventsTimetable", "SkipMixin"), "airflow.sdk"),
+    "get_enclosing_loop": f"{_DEFINITIONS}._internal.loop",
     "DeltaMixin": f"{_TIMETABLES}._delta",
-    "EventsTimetable": f"{_TIMETABLES}.events",
-    "DagRunTriggerException": _EXCEPTIONS,
     "DependencyMixin": f"{_DEFINITIONS}._internal.mixins",
-    "SkipMixin": _SKIPMIXIN,
     "XCom": "airflow.sdk.execution_time.xcom",
-    "get_listener_manager": _LISTENERS,
+    "get_listener_manager": "airflow.sdk.listener",
     # coord overrides these, sets them, or reads them with a default.  So nothing else would fail if Airflow renamed one.
-    **({f"BaseTrigger.{INHERITS_QUEUE}": "airflow.triggers.base"} if AIRFLOW >= (3, 2) else {}),
+    "BaseTrigger.trigger_queue_inherited_from_task": "airflow.triggers.base",
     "BaseOperator.prepare_template": "airflow.sdk",
     "BaseOperator.resume_execution": "airflow.sdk",
     "BaseOperator.update_relative": "airflow.sdk",
@@ -221,19 +209,13 @@ def ask_supervisor(message: str, **fields: Any) -> Any:
     return lookup("SUPERVISOR_COMMS").send(lookup(message)(**fields))
 
 
-def render_as(ti: Any, task: Any, index: int, upstream_indexes: Callable[[Any], Any]) -> Any:
-    """Return the context that another task of the run has in its own process.  Its "task" has rendered arguments.
-
-    `upstream_indexes`: returns the map indexes of an upstream task whose outputs the task receives.
-    """
+def context_of(ti: Any, task: Any, index: int) -> Any:
+    """Return the context that another task of the run has in its own process.  Its "task" has rendered arguments."""
     other = ti.model_copy(update={"task": task.prepare_for_execution(), "task_id": task.task_id, "map_index": index})
-    other._cached_template_context = None  # Airflow 3.1.0 has no such cache, so this is checked by its effect.
+    other._cached_template_context = None  # If Airflow renames this cache, the check below fails.
     context = other.get_template_context()
     if context["ti"] is not other:
         raise RuntimeError(f"coord cannot render {task.task_id} with this release of Airflow: upgrade coord")
-    # Airflow 3.1 knows the upstream map indexes only for the task of this process.
-    if getattr(other, "_upstream_map_indexes", None) is not None:
-        other._upstream_map_indexes = {before.task_id: upstream_indexes(before) for before in task.upstream_list}
     other.render_templates(context, task.dag.get_template_env())
     context["task"] = other.task
     return context

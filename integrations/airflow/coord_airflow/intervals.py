@@ -20,7 +20,8 @@ import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from coord_airflow.compat import AirflowFailException
+from airflow.sdk.exceptions import AirflowFailException
+
 from coord_airflow.internals import creation_time, is_a, setting_of
 from coord_core.text import escape_log
 

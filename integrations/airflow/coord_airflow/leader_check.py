@@ -14,7 +14,7 @@ import json
 import shlex
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class MustNotRun:
 class LeaderCheck:
     """The inputs that decide whether a DAG run may continue.
 
-    It has plain values only, because triggers store it.  Triggers of an earlier release have the fields without a default.
+    It has plain values only, because triggers store it.  A stored trigger may have only the fields without a default.
     """
 
     election: str
@@ -64,7 +64,7 @@ class LeaderCheck:
     min_remaining: float
     #: Path of the value that records which DAG run owns the schedule interval.  None: intervals are not claimed.
     claim: str | None
-    #: The deployment, the DAG and this run, as a JSON list.  Release 0.4.0 stores only this in a claim.
+    #: The deployment, the DAG and this run, as a JSON list.  Stored claims of 0.4.0 have only this, without an outcome.
     claimant: str
     #: The Unix time at which a scheduled run was due, if it must not work after later intervals.
     scheduled_at: float | None = None
@@ -129,10 +129,6 @@ class LeaderCheck:
         why = f"this interval is older than the claims, so {start.first} may have done it"
         advice = "If it has, mark this run as a success.  If not, clear it"
         return MustNotRun(f"{why}.  {advice}; see also `coord airflow-claims first --help`", is_claimed=True, fails=True)
-
-    def plain(self) -> dict[str, Any]:
-        """Return the arguments for a trigger.  It leaves out defaults, which a triggerer of an earlier release would refuse."""
-        return {field.name: getattr(self, field.name) for field in fields(self) if getattr(self, field.name) is not field.default}
 
     @property
     def _claim_name(self) -> str:

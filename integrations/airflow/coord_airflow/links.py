@@ -3,9 +3,8 @@
 from typing import Any
 from urllib.parse import quote, urlsplit
 
-from airflow.sdk import BaseOperator, BaseOperatorLink, Context
+from airflow.sdk import BaseOperator, BaseOperatorLink, Context, conf
 
-from coord_airflow.compat import conf
 from coord_airflow.hooks.coord import CoordHook
 
 

@@ -82,7 +82,7 @@ class SectionEnd(BaseOperator):
                             client.abandon()  # `close` could free the lock without the safety delay after a release
                             raise
             except LostError as error:
-                # Another process may release the lock at the same time, and a keeper of release 0.4.0 takes the session over, too.
+                # Another process may release the lock at the same time.
                 why = error.__cause__ or error
                 if not isinstance(why, Superseded) or why.details.get("by") != "process":
                     raise

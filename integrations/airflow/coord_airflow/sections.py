@@ -11,7 +11,8 @@ from datetime import timedelta
 from itertools import count, pairwise
 from typing import Any
 
-from coord_airflow.compat import TriggerRule, conf
+from airflow.sdk import TriggerRule, conf
+
 from coord_airflow.default_args import FOR_SECTIONS, inheriting_little
 from coord_airflow.internals import lookup
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator

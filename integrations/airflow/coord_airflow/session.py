@@ -16,10 +16,9 @@ from dataclasses import asdict, dataclass
 from datetime import timedelta
 from typing import Any
 
-from airflow.sdk import Context
+from airflow.sdk import Context, conf
 
 import coord_core
-from coord_airflow.compat import conf
 from coord_core.errors import InvalidConfig, InvalidRequest
 
 #: A duration, as operators take it.
@@ -94,11 +93,10 @@ def label_of(ti: Any) -> str:
 def for_iteration(path: str, ti: Any) -> str:
     """Return a variant of a task's `hashed_path` that differs in each iteration of its loop.
 
-    All iterations have the same task id and map index.  The first one keeps the path, which an earlier release may have stored.
+    All iterations have the same task id and map index.  The first one keeps the path: stored names may have no iteration.
     """
-    loop = getattr(ti, "loop", None)  # Airflow has task loops from release 3.4 on.
-    if loop is not None and loop.index > 1:
-        return hashed_path(path, loop.index)
+    if ti.loop is not None and ti.loop.index > 1:
+        return hashed_path(path, ti.loop.index)
     return path
 
 

@@ -25,15 +25,16 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-from coord_airflow.compat import AirflowFailException, AirflowSkipException
+from airflow.sdk.exceptions import AirflowFailException, AirflowSkipException, DagRunTriggerException
+
 from coord_airflow.hold_limit import is_task_test
 from coord_airflow.holding import CLAIM
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.internals import ask_supervisor, is_a, run_around, run_first
+from coord_airflow.internals import ask_supervisor, context_of, run_around, run_first
 from coord_airflow.leader_check import has_lost_claim
 from coord_airflow.runs.shape import takes
 from coord_airflow.runs.slots import Slot
-from coord_airflow.runs.states import ENDED, States, context_of, states_of
+from coord_airflow.runs.states import ENDED, States, states_of
 from coord_airflow.session import is_foreign
 from coord_core.errors import CoordError
 from coord_core.text import escape_log
@@ -207,10 +208,8 @@ def _marking_started_runs(passed: list[Mapping[str, Any]], context: Any) -> Iter
         _mark_triggered_runs(passed, (ti.dag_id, ti.run_id, ti.task_id))
     try:
         yield
-    except BaseException as error:
-        if is_a(type(error), "DagRunTriggerException"):
-            trigger: Any = error
-            _mark_triggered_runs(passed, (trigger.trigger_dag_id, trigger.dag_run_id))
+    except DagRunTriggerException as trigger:
+        _mark_triggered_runs(passed, (trigger.trigger_dag_id, trigger.dag_run_id))
         raise
 
 

@@ -24,7 +24,7 @@ orders = Asset("orders", watchers=[AssetWatcher(name="orders", trigger=trigger)]
 schedule = AssetOrTimeSchedule(
     timetable=CronTriggerTimetable("* * * * *", timezone="UTC"),
     assets=[orders],
-    batch_asset_events=True,  # On Airflow 3.3, leave this line out.
+    batch_asset_events=True,
 )
 
 

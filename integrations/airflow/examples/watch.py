@@ -8,7 +8,7 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.triggers.watch import TopicEventTrigger
 
 orders = Asset("orders", watchers=[AssetWatcher(name="orders", trigger=TopicEventTrigger(topic="/orders", group="warehouse"))])
-# Without this timetable, Airflow 3.4 starts one run for each event.  Airflow 3.3 lacks it, and batches with `schedule=[orders]`.
+# Without this timetable, Airflow starts one run for each event.
 schedule = AssetTriggeredTimetable(assets=orders, batch_asset_events=True)
 
 with DAG("load_orders_that_came", schedule=schedule, max_active_runs=1) as dag:

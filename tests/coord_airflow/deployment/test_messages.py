@@ -5,7 +5,6 @@
 from pathlib import Path
 
 import pytest
-from coord_airflow.compat import AIRFLOW
 
 import coord_core
 from tests.coord_airflow.deployment.sites import (  # noqa: F401 -- some are fixtures
@@ -20,10 +19,9 @@ from tests.coord_airflow.deployment.sites import (  # noqa: F401 -- some are fix
     transfer_to,
     wait_for_outcome,
 )
-from tests.coord_airflow.releases import for_this_airflow, needs_gated_schedules, needs_watchers
 from tests.coord_airflow.runs import Run, poll_slowly
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_watchers]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 WATCHED = """
 from airflow.sdk import Asset, AssetWatcher
@@ -131,7 +129,6 @@ for name, asset in assets.items():
 """
 
 
-@needs_gated_schedules
 def test_run_with_local_events_fails_in_a_finished_interval_and_its_advice_works(
     sites: list[Site], tasks: Tasks, client: coord_core.Client
 ):
@@ -196,8 +193,6 @@ def test_paused_dags_get_the_messages_that_the_manual_says(sites: list[Site], ta
     old, _ = sites
     topic = client.topic("/paused")
     expected = {"same_asset": ["0", "2"], "catches_up": ["0", "1", "2"], "same_trigger": ["0", "2"], "own_group": ["0", "1", "2"]}
-    if AIRFLOW < (3, 4):
-        expected["same_asset"] = expected["catches_up"]
 
     def watched_assets() -> set[str]:
         assets = old.api.call("GET", "/api/v2/assets")["assets"]
@@ -253,7 +248,7 @@ def test_example_processes_each_message_in_order_through_two_transfers_and_a_kil
         site.election = "/airflow/leader"
         site.stack.start_agent("--election", site.election)
         old.wait_until_leader()
-        site.deploy("import_orders", for_this_airflow(EXAMPLE.read_text()) + PROCESS)
+        site.deploy("import_orders", EXAMPLE.read_text() + PROCESS)
 
     def offsets() -> list[int]:
         return [int(line.split()[0]) for line in tasks.journal("import_orders")]

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 import coord_core
-from tests.coord_airflow.releases import needs_watchers
 from tests.coord_airflow.stack import Stack
 
 DAG_FILE = """
@@ -32,7 +31,6 @@ with DAG("load", schedule=[orders]):
 
 
 @pytest.mark.slow
-@needs_watchers
 @pytest.mark.timeout(900)
 def test_no_message_is_lost_when_the_triggerer_is_killed(
     client: coord_core.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

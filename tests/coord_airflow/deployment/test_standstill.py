@@ -9,10 +9,10 @@ from unittest.mock import Mock
 import pytest
 from airflow.models.serialized_dag import SerializedDagModel
 from airflow.sdk import DAG, BaseOperator, TaskGroup, task, task_group
+from airflow.sdk.exceptions import AirflowRescheduleException, AirflowSkipException
 from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
 from airflow.utils.state import DagRunState
 from airflow.utils.types import DagRunTriggeredByType, DagRunType
-from coord_airflow.compat import AirflowRescheduleException, AirflowSkipException
 from coord_airflow.decorators import locked
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.runs.deadlock import UNUSED_S, Deadlock, OtherLocks

@@ -16,7 +16,6 @@ from urllib.error import HTTPError
 from urllib.parse import urlencode
 
 import pytest
-from coord_airflow.compat import AIRFLOW
 
 import coord_core
 from tests.coord_airflow.runs import Api, Run, poll_slowly
@@ -437,7 +436,6 @@ def test_deferred_task_of_a_paused_dag_releases_the_lock(stack: Stack, api: Api,
 
 @pytest.mark.slow
 @row("a user pauses the DAG while `lock` is queued or waits in a worker")
-@pytest.mark.skipif(AIRFLOW < (3, 2), reason="this Airflow does not tell tasks whether the DAG is paused")
 def test_paused_dag_takes_no_lock(api: Api, section: Section):
     with section.lock:
         run = api.run("plain", lock=section.path)
@@ -578,7 +576,7 @@ def test_lock_of_a_run_that_timed_out_is_free(api: Api, section: Section):
         run = api.run("times_out", lock=section.path)
         section.wait_for_step("first", "begins")
         run.wait("failed")
-        assert run.states()["unlock"] in ("skipped", None)  # Airflow 3.1 leaves the state at None.
+        assert run.states()["unlock"] == "skipped"
         section.assert_free_within(90)
 
 

@@ -5,7 +5,6 @@ import os
 from pathlib import Path
 
 import pytest
-from coord_airflow.compat import AIRFLOW
 from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
@@ -62,7 +61,6 @@ with DAG("standby"):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(AIRFLOW < (3, 3), reason="the workers of this Airflow cannot start a stub")
 def test_only_the_graph_protects_a_stub(client: coord_core.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "dags").mkdir()
     for name, text in {"runtime.py": RUNTIME, "native.py": COORDINATOR, "dags/stubs.py": DAG_FILE}.items():

@@ -19,7 +19,6 @@ from tests.coord_airflow.deployment.sites import (  # noqa: F401 -- some are fix
     tasks,
     wait_for_outcome,
 )
-from tests.coord_airflow.releases import needs_loops
 from tests.coord_airflow.runs import Run, poll_slowly
 from tests.support.waiting import until
 
@@ -395,7 +394,6 @@ with DAG("looped", schedule=None, tags=[ELECTION]):
 """
 
 
-@needs_loops
 def test_section_in_a_loop_excludes_another_run_and_no_unlock_fails(sites: list[Site], client: coord_core.Client):
     old, _ = sites
     old.lead()

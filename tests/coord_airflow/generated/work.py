@@ -13,7 +13,7 @@ from typing import Any
 from airflow.providers.standard.operators.branch import BaseBranchOperator
 from airflow.providers.standard.triggers.temporal import TimeDeltaTrigger
 from airflow.sdk import BaseOperator
-from coord_airflow.compat import AirflowFailException
+from airflow.sdk.exceptions import AirflowFailException
 
 import coord_core
 

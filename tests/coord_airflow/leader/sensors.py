@@ -6,7 +6,7 @@ from typing import Any
 
 import pendulum
 from airflow.sdk import DAG
-from coord_airflow.compat import AirflowFailException, AirflowSkipException
+from airflow.sdk.exceptions import AirflowFailException, AirflowSkipException
 from coord_airflow.holding import CLAIM
 from coord_airflow.runs.run_end import _follow_hints
 from coord_airflow.sensors.leader import LeaderSensor

@@ -10,7 +10,7 @@ from typing import Any
 import pendulum
 import pytest
 from airflow.sdk import DAG, task
-from coord_airflow.compat import TaskDeferred
+from airflow.sdk.exceptions import TaskDeferred
 from coord_airflow.policy import leader_only
 from coord_airflow.sensors.leader import LeaderSensor
 

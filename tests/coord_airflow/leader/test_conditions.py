@@ -5,7 +5,7 @@ from typing import Any
 
 import pendulum
 import pytest
-from coord_airflow.compat import AirflowSkipException
+from airflow.sdk.exceptions import AirflowSkipException
 
 import coord_core
 from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture

@@ -8,11 +8,11 @@ from typing import Any
 import pendulum
 import pytest
 from airflow.sdk import DAG, Asset
+from airflow.sdk.exceptions import AirflowFailException, AirflowSkipException
 from airflow.timetables import interval, trigger
 from airflow.timetables.assets import AssetOrTimeSchedule
 from airflow.timetables.base import TimeRestriction
 from airflow.timetables.events import EventsTimetable
-from coord_airflow.compat import AirflowFailException, AirflowSkipException
 from coord_airflow.intervals import claim_name
 from coord_airflow.sensors.leader import LeaderSensor
 from dateutil.relativedelta import relativedelta
@@ -61,7 +61,7 @@ def dag_with(timetable: Any, catchup: bool = False) -> Any:
 @pytest.mark.parametrize("catchup", [False, True])
 @pytest.mark.parametrize("timetable", BY_CLOCK + BY_CALENDAR, ids=lambda timetable: type(timetable).__name__)
 def test_deployments_derive_the_same_names_for_schedule_intervals(timetable: Any, catchup: bool, monkeypatch: pytest.MonkeyPatch):
-    """Each run of a deployment has its own name, and the template of earlier releases gives the same name."""
+    """Each run of a deployment has its own name, and a template with the run's id gives the same name."""
     dag, draw, names = dag_with(timetable, catchup), random.Random(1), []
     for _ in range(5):
         runs = first_scheduled_runs(timetable, NOW.add(seconds=draw.uniform(0, 3000)), catchup, monkeypatch)
@@ -110,7 +110,7 @@ def test_interval_name_that_would_differ_between_deployments_is_refused(timetabl
     assert claim_name("d/2026-03-20", dag_with(timetable), run_at(NOW)) == "d/2026-03-20"
 
 
-def test_interval_claim_in_the_format_of_an_earlier_release_is_respected(client: coord_core.Client, campaign: Any):
+def test_claim_that_is_stored_under_the_id_of_a_run_is_respected(client: coord_core.Client, campaign: Any):
     campaign("tests")
     run = run_at(NOW)
     client.value(f"/airflow/claims/d/{run.run_id}").set(b'["elsewhere", "d", "run"]')

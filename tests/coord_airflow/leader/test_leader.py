@@ -8,6 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import asdict
 from typing import Any
 
 import pytest
@@ -87,18 +88,8 @@ def test_run_is_not_skipped_while_the_cluster_does_not_answer(
     nowhere = {"conn_type": "coord", "host": unused_address, "extra": {"timeout": "200ms"}}
     monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(nowhere))
     errors = []
-    execute = LeaderSensor.execute
-
-    def record_error(sensor, context):
-        """In Airflow 3.1, `dag.test()` does not pass the error to `on_failure_callback`."""
-        try:
-            return execute(sensor, context)
-        except Exception as raised:
-            errors.append(type(raised).__name__)
-            raise
-
-    monkeypatch.setattr(LeaderSensor, "execute", record_error)
     dag = nightly("outage", on_not_leader="skip", on_unavailable=policy, **SHORT_TIMEOUT)
+    dag.get_task("leads").on_failure_callback = [lambda context: errors.append(type(context["exception"]).__name__)]
     assert run(dag).states["leads"] == "failed"
     assert errors == [error]
 
@@ -320,7 +311,7 @@ async def test_trigger_continues_with_a_new_session_when_its_session_expires(
     monkeypatch.setattr(AsyncWatch, "start", expired)
     check = LeaderCheck("/leader", "tests", stands=False, patient=True, min_remaining=30, claim=None, claimant="")
     deadline = time.time() + 0.1
-    trigger = LeaderTrigger(coord_conn_id="coord_default", question=check.plain(), outlasts=True, deadline=deadline)
+    trigger = LeaderTrigger(coord_conn_id="coord_default", question=asdict(check), outlasts=True, deadline=deadline)
     assert (await anext(aiter(trigger.run()))).payload == {"deadline": deadline}
 
 
@@ -335,7 +326,7 @@ async def test_trigger_logs_its_reason_for_waiting_once(
 
     monkeypatch.setattr("coord_airflow.triggers.leader._POLL_INTERVAL_S", 0)
     check = LeaderCheck("/leader", "tests", stands=False, patient=True, min_remaining=0, claim=None, claimant="")
-    trigger = LeaderTrigger(coord_conn_id="coord_default", question=check.plain(), outlasts=True, deadline=time.time() + 600)
+    trigger = LeaderTrigger(coord_conn_id="coord_default", question=asdict(check), outlasts=True, deadline=time.time() + 600)
     with caplog.at_level("INFO"):
         event = asyncio.ensure_future(anext(aiter(trigger.run())))
         await asyncio.to_thread(until, count_log_lines, "it waits")

@@ -10,13 +10,12 @@ from typing import Any
 import pendulum
 import pytest
 from airflow.sdk import DAG, Asset, AssetWatcher
-from coord_airflow.compat import AirflowFailException, AirflowSkipException
+from airflow.sdk.exceptions import AirflowFailException, AirflowSkipException
 from coord_airflow.standby import _mark_triggered_runs
 
 import coord_core
 from tests.coord_airflow.leader.deployments import campaign, eu, free  # noqa: F401 -- fixtures
 from tests.coord_airflow.leader.sensors import Requested, Scheduled
-from tests.coord_airflow.releases import needs_gated_schedules
 from tests.support.tiers import more
 
 ORDERS = {"topic": "/orders", "group": "warehouse"}
@@ -80,7 +79,6 @@ def watched(*triggers: dict[str, Any], name: str = "orders", through_queue: bool
 ELECTED = ORDERS | {"election": "/leader"}
 
 
-@needs_gated_schedules
 @pytest.mark.parametrize(
     ("assets", "result"),
     [

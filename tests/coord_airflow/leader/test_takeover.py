@@ -9,7 +9,7 @@ import pendulum
 import pytest
 from airflow.models.taskinstance import uuid7
 from airflow.sdk import DAG
-from coord_airflow.compat import TaskDeferred
+from airflow.sdk.exceptions import TaskDeferred
 from coord_airflow.internals import creation_time
 from coord_airflow.standby import marker_paths
 

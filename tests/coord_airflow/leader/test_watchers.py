@@ -8,21 +8,19 @@ import random
 from contextvars import ContextVar
 
 import pytest
+from airflow.providers.common.messaging.triggers.msg_queue import MessageQueueTrigger
 from airflow.providers.standard.operators.empty import EmptyOperator
 from airflow.sdk import DAG, Asset, AssetAlias, AssetWatcher
+from airflow.triggers.shared_stream import AdvanceItem, AdvanceOutcome
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.policy import leader_only
 from coord_airflow.triggers.leader import WatcherLeadership
+from coord_airflow.triggers.watch import TopicEventTrigger
 
 from coord_core import AsyncClient, InvalidRequest
 from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture
 from tests.support.access_cluster import Cluster
 from tests.support.waiting import until
-
-pytest.importorskip("airflow.triggers.shared_stream", reason="asset watchers need Airflow 3.3")
-from airflow.providers.common.messaging.triggers.msg_queue import MessageQueueTrigger
-from airflow.triggers.shared_stream import AdvanceItem, AdvanceOutcome
-from coord_airflow.triggers.watch import TopicEventTrigger
 
 ORDERS = {"topic": "/orders", "group": "etl"}
 DEPLOYMENT = ContextVar("deployment")

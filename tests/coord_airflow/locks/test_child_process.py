@@ -173,12 +173,6 @@ def test_ordinary_task_in_a_section_with_a_fixed_path_writes_no_params(client: c
     assert ("orders" in text, "swordfish" in text) == (True, False)
 
 
-def test_advice_names_no_section_where_airflow_has_none(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("coord_airflow.child_process.AIRFLOW", (2, 11))
-    with pytest.raises(RuntimeError, match="call it from an ordinary @task"):
-        runs_in_child("/orders")
-
-
 @pytest.mark.slow
 def test_mapped_item_has_only_its_own_lock(client: coord_core.Client, run: Any):
     paths, found = ["/orders", "/returns"], {}

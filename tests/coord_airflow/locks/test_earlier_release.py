@@ -1,4 +1,4 @@
-"""Workers, triggerers and nodes of release 0.4.0 beside those of today."""
+"""Workers, triggerers and nodes of the previous release beside those of today."""
 
 import asyncio
 import json
@@ -8,49 +8,75 @@ from typing import Any
 
 import pytest
 from airflow.sdk import DAG, task
-from coord_airflow.operators.lock import ReleaseLockOperator
+from airflow.sdk.exceptions import TaskDeferred
+from airflow.triggers.testing import SuccessTrigger
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.operators.lock import LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.runs.lease import Lease
 from coord_airflow.sections import locked_section
 from coord_airflow.session import TaskSession
 from coord_airflow.triggers.renewing import RenewingTrigger
 
 import coord_core
+from tests.coord_airflow.leader.sensors import Scheduled
 from tests.coord_airflow.lock_tasks import task_context
 from tests.coord_airflow.locks.interventions import left_s
+from tests.coord_airflow.locks.section_sensor import sensor_before
 from tests.coord_airflow.rival import Rival
 from tests.coord_airflow.triggerer import Query, Triggerer, take_lock
-from tests.support.cluster.releases import Release, released
+from tests.support.cluster.releases import PREVIOUS_RELEASE_COMMIT, Release, released
 from tests.support.dev_cluster import Dev
 from tests.support.waiting import until_async
 
-COMMIT = "15949e20"
-
-#: Does what the triggerer and the workers of 0.4.0 do with what today's release has stored.
-OLD_PROCESS = """
+#: A triggerer: runs a stored trigger, and prints its event.
+TRIGGERER = """
 import asyncio, json, sys
+from pkgutil import resolve_name
+
+classpath, arguments = json.loads(sys.argv[1])
+print(json.dumps(asyncio.run(anext(resolve_name(classpath)(**arguments).run())).payload))
+"""
+
+#: A worker: releases a lock.
+RELEASING_WORKER = """
+import json, sys
+from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.operators.lock import ReleaseLockOperator
-from coord_airflow.runs.lease import session_of  # only 0.4.0 has it
-from coord_airflow.triggers.lock import LockKeeperTrigger
-from coord_airflow.triggers.renewing import RenewingTrigger
 
-held, arguments = json.loads(sys.argv[1])
+print(json.dumps(ReleaseLockOperator(task_id="unlock", held=json.loads(sys.argv[1])).execute({})))
+"""
 
+#: A worker: takes a lock, and prints the task's output and the leases of a task that is deferred under it.
+TAKING_WORKER = """
+import json, sys
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.runs.lease import Lease
+from coord_airflow.sensors.lock import LockSensor
+from coord_airflow.session import TaskSession
 
-async def main():
-    assert await LockKeeperTrigger(**held)._renew_lease(5000)
-    await anext(RenewingTrigger(**arguments).run())
-
-
-asyncio.run(main())
-ReleaseLockOperator(task_id="unlock", held=held).execute({})
+session = TaskSession("/airflow/a-task", 1, "a", "a task")
+with CoordHook().open(label=session.label, detached=session.detached()) as client:
+    held = LockSensor(task_id="t", lock=json.loads(sys.argv[1]), hold=100)._take(client, session, 0)
+print(json.dumps([held, [Lease(held, 3600, 60, name="query").plain()]]))
 """
 
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    release = released(COMMIT, tmp_path_factory.mktemp("old") / "release", "integrations/airflow/coord_airflow")
-    (release.path / "integrations/airflow/coord_airflow").rename(release.path / "coord_airflow")
-    return release
+    return released(PREVIOUS_RELEASE_COMMIT, tmp_path_factory.mktemp("old") / "release", "integrations/airflow/coord_airflow")
+
+
+def run_in(release: Release, script: str, argument: Any) -> Any:
+    """Run a script with the release, and return the JSON that it prints last."""
+    check = f"import coord_airflow; assert coord_airflow.__file__.startswith({str(release.path)!r})\n"
+    done = subprocess.run(release.python("-c", check + script, json.dumps(argument)), check=True, stdout=subprocess.PIPE, text=True)
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def trigger_of(operator: Any, context: Any) -> Any:
+    with pytest.raises(TaskDeferred) as deferral:
+        operator.execute(context)
+    return deferral.value.trigger
 
 
 @pytest.mark.parametrize("way", ["hands off briefly", "closes"])
@@ -66,29 +92,57 @@ def test_process_that_takes_the_session_over_frees_nothing_under_a_working_task(
     assert not rival.has_it()
 
 
-async def test_trigger_that_0_4_0_has_stored_keeps_the_lock(client: coord_core.Client):
+@pytest.mark.slow
+def test_old_triggerer_and_worker_finish_the_section_of_a_new_worker(client: coord_core.Client, old: Release):
+    held = take_lock()
+    lease = Lease(held, 3600, 60, name="load")
+    lease.extend()
+    keeper, rival = trigger_of(LockKeeperOperator(task_id="keep", held=held), {}), Rival(client, "lock")
+    assert run_in(old, TRIGGERER, RenewingTrigger.around(SuccessTrigger(), [lease]).serialize()) is True
+    assert not rival.has_it()
+    run_in(old, RELEASING_WORKER, held)
+    assert not client.lock("/orders").is_held(held["token"])
+    assert run_in(old, TRIGGERER, keeper.serialize()) == {"is_last": False}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["lock", "semaphore"])
+def test_old_triggerer_waits_for_a_new_worker(client: coord_core.Client, old: Release, kind: str):
+    blocker = client.lock("/orders") if kind == "lock" else client.semaphore("/orders", 1)
+    blocker.acquire()
+    sensor, context = sensor_before(kind=kind, deferrable=True)
+    trigger = trigger_of(sensor, context)
+    blocker.release()
+    event = run_in(old, TRIGGERER, trigger.serialize())
+    assert not blocker.acquire(0)
+    assert blocker.is_held(sensor.execute_complete(context, event)["token"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scope", ["deployment", "dag_run"])
+def test_old_triggerer_waits_for_the_leadership_of_a_new_worker(client: coord_core.Client, old: Release, scope: str):
+    run = Scheduled("tests", scope=scope, deferrable=True)
+    with CoordHook().open(ttl=300, label="other") as other:
+        other.election("/leader").enter()
+        trigger = trigger_of(run.sensor, run.context)
+    with CoordHook().open(ttl=300, label="tests") as agent:
+        if scope == "deployment":
+            agent.election("/leader").enter()
+        assert not run_in(old, TRIGGERER, trigger.serialize()).get("lost")
+        assert run.check() == "passes"
+
+
+@pytest.mark.slow
+async def test_new_triggerer_and_worker_finish_the_section_of_an_old_worker(client: coord_core.Client, old: Release):
     Query.is_done.clear()
-    held = await asyncio.to_thread(take_lock, hold=100)
-    assert set(held) == {"lock", "token", "session", "coord_conn_id"}
+    held, leases = await asyncio.to_thread(run_in, old, TAKING_WORKER, "/orders")
     classpath, arguments = Query(42).serialize()
-    leases = [{"held": held, "hold": 3600, "ttl": 120, "times_out": None}]
     triggerer = Triggerer(RenewingTrigger(classpath=classpath, arguments=arguments, leases=leases))
     await until_async(lambda: left_s(client) > 100, "the trigger renews the lock", in_thread=True)
     Query.is_done.set()
     assert await triggerer.event() == {"answer": 42}
     await asyncio.to_thread(ReleaseLockOperator(task_id="unlock", held=held).execute, task_context())
     assert await asyncio.to_thread(client.lock("/orders").acquire, 0)
-
-
-@pytest.mark.slow
-def test_0_4_0_renews_and_releases_the_lock_of_a_task_that_works_without_an_overlap(client: coord_core.Client, old: Release):
-    lease = Lease(take_lock(), 3600, 60, name="load")
-    lease.extend()
-    rival = Rival(client, "lock")
-    arguments = {"classpath": "airflow.triggers.testing.SuccessTrigger", "arguments": {}, "leases": [lease.plain()]}
-    subprocess.run(old.python("-c", OLD_PROCESS, json.dumps([lease.held, arguments])), check=True)
-    assert client.lock("/orders").closure().left_ms > 1800_000
-    assert not rival.has_it()
 
 
 @pytest.fixture
@@ -103,25 +157,8 @@ def old_cluster(old: Release, monkeypatch: pytest.MonkeyPatch) -> Iterator[coord
 
 
 @pytest.mark.slow
-def test_section_fails_before_it_takes_a_lock_that_old_nodes_could_not_keep(
-    old_cluster: coord_core.Client, run: Any, capfd: pytest.CaptureFixture[str]
-):
-    """It reads the error from the log, because `dag.test()` of Airflow 3.1 does not pass it to callbacks."""
-    started = []
-    with DAG("too_old", schedule=None) as dag, locked_section("/orders", retries=0):
-        task(lambda: started.append(True), task_id="load")()
-    assert (run(dag).state, started) == ("failed", [])
-    assert "upgrade the nodes first" in capfd.readouterr().out
-    assert not old_cluster.lock("/orders").locked()
-
-
-@pytest.mark.slow
-async def test_with_old_nodes_a_run_that_has_a_lock_stops_its_work_and_releases_it(old_cluster: coord_core.Client):
-    Query.is_done.clear()
-    Query.is_killed.clear()
-    held = await asyncio.to_thread(take_lock)
-    with pytest.raises(coord_core.UnsupportedVersion, match="upgrade the nodes first"):
-        await Triggerer(RenewingTrigger.around(Query(42), [Lease(held, 3600, 60, name="query")])).event()
-    assert Query.is_killed.is_set()
-    await asyncio.to_thread(ReleaseLockOperator(task_id="unlock", held=held).execute, task_context())
-    assert await asyncio.to_thread(old_cluster.lock("/orders").acquire, 0)
+def test_section_works_with_old_nodes(old_cluster: coord_core.Client, run: Any):
+    lock, found = old_cluster.lock("/orders"), []
+    with DAG("old_nodes", schedule=None) as dag, locked_section("/orders", retries=0):
+        task(lambda: found.append(lock.locked()), task_id="load")()
+    assert (run(dag).state, found, lock.locked()) == ("success", [True], False)

@@ -6,14 +6,11 @@ from typing import Any
 
 import pytest
 from airflow.sdk import DAG, BaseOperator, TaskGroup, task_group
-from coord_airflow.compat import AIRFLOW
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.policy import leader_only
 from coord_airflow.runs.shape import sections_of
 from coord_airflow.sections import locked_section
 from coord_airflow.sensors.leader import LeaderSensor
-
-pytestmark = pytest.mark.skipif(AIRFLOW < (3, 4), reason="this Airflow does not look for cycles between task groups")
 
 ELECTION = "/airflow/leader"
 

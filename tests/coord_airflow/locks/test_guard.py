@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from airflow.sdk import DAG, TaskGroup, chain, task, task_group
-from coord_airflow.compat import TaskDeferred
+from airflow.sdk.exceptions import TaskDeferred
 from coord_airflow.operators.lock import AcquireLockOperator, LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.sensors.lock import LockSensor
 

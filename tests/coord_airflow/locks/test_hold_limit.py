@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
-from coord_airflow.compat import AirflowRescheduleException
+from airflow.sdk.exceptions import AirflowRescheduleException
 from coord_airflow.operators.lock import AcquireLockOperator
 
 

@@ -17,7 +17,6 @@ from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOpe
 from airflow.providers.standard.triggers.external_task import DagStateTrigger
 from airflow.sdk import DAG, BaseOperator, task
 from airflow.triggers.base import TriggerEvent
-from coord_airflow.compat import AIRFLOW
 from coord_airflow.operators.lock import AcquireLockOperator, LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.plugins.sections import SectionListener
 from coord_airflow.runs.lease import Lease, keep_all
@@ -141,21 +140,6 @@ def test_child_process_of_a_task_that_loses_its_lock_is_killed(
 
 
 @pytest.mark.more
-def test_child_process_ends_if_airflow_signals_only_the_task(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("coord_airflow.runs.watchdog.AIRFLOW", (3, 1))
-
-    @task
-    def load() -> int:
-        with subprocess.Popen(["sleep", "120"]) as child:
-            signal.raise_signal(signal.SIGTERM)
-            return child.wait()
-
-    with DAG("marked", schedule=None) as dag, locked_section("/orders"):
-        load()
-    assert run(dag).result("load") == -signal.SIGTERM
-
-
-@pytest.mark.more
 def test_task_is_stopped_while_its_renewal_hangs(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     is_over, steps = threading.Event(), []
 
@@ -243,7 +227,6 @@ def test_deferred_wait_for_another_dag_renews_the_lock(client: coord_core.Client
 
 
 @pytest.mark.more
-@pytest.mark.skipif(AIRFLOW < (3, 3), reason="this Airflow ends the task's process for an error at that point")
 def test_wait_for_another_dag_fails_if_the_lock_is_lost(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     def lose_soon() -> None:
         until(lambda: DagRun.find(dag_id="started"), "the other run exists", timeout_s=120)

@@ -4,11 +4,10 @@ import sys
 import threading
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from airflow.sdk import DAG, Param, task
-from coord_airflow.compat import AIRFLOW
 from coord_airflow.decorators import locked
 
 import coord_core
@@ -134,7 +133,7 @@ def test_invalid_on_busy_is_refused_when_the_dag_is_parsed():
 
 @pytest.mark.more
 def test_lock_is_held_until_a_generator_or_coroutine_has_ended(client: coord_core.Client, run: Any):
-    """Airflow iterates over a generator and, from release 3.2 on, awaits a coroutine."""
+    """Airflow iterates over a generator and awaits a coroutine."""
     found = []
     with DAG("kinds", schedule=None) as dag:
 
@@ -151,10 +150,9 @@ def test_lock_is_held_until_a_generator_or_coroutine_has_ended(client: coord_cor
             found.append(client.lock("/orders").is_held(held.token))
 
         steps()
-        if AIRFLOW >= (3, 2):
-            waits()
+        waits()
     assert run(dag).state == "success"
-    assert found == [True] * (3 if AIRFLOW >= (3, 2) else 2)
+    assert found == [True] * 3
 
 
 @pytest.mark.more
@@ -198,7 +196,6 @@ def test_decorator_above_the_task_is_refused_when_the_dag_is_parsed():
         def load() -> None: ...
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older Pythons evaluate annotations at once")
 def test_annotation_may_name_a_type_that_only_type_checkers_import(client: coord_core.Client, run: Any):
     """Airflow evaluates the annotations of a task's own function, but not those of a function that the task calls."""
 
@@ -216,6 +213,19 @@ def test_annotation_may_name_a_type_that_only_type_checkers_import(client: coord
         load()
     assert run(dag).state == "success"
     assert found == [True]
+
+
+def test_annotation_may_contain_an_f_string(client: coord_core.Client, run: Any):
+    length_max, found = 40, []
+    with DAG("formatted", schedule=None) as dag:
+
+        @task
+        @locked("/warehouse/{{ table }}")
+        def load(table: Annotated[str, f"at most {length_max} characters"], held: Any) -> None:
+            found.append(client.lock(f"/warehouse/{table}").is_held(held.token))
+
+        load("orders")
+    assert (run(dag).state, found) == ("success", [True])
 
 
 def test_function_can_be_tested_without_airflow_and_without_a_cluster():

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from airflow.sdk import BaseSensorOperator
-from coord_airflow.compat import AirflowSensorTimeout, AirflowSkipException
+from airflow.sdk.exceptions import AirflowSensorTimeout, AirflowSkipException
 from coord_airflow.sensors.leader import LeaderSensor
 from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.sensors.topic import TopicSensor

@@ -1,21 +1,12 @@
-"""A lock around the code of one task.  This also works with Airflow 2.11 and 3.0, which have no operators of coord."""
+"""A lock around the code of one task."""
 
-import sys
-from importlib import import_module
 from typing import Any
 
-import pytest
-from coord_airflow import compat
+from airflow.sdk import DAG, task
 from coord_airflow.decorators import locked
 from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
-
-try:
-    from airflow.sdk import DAG, task
-except ModuleNotFoundError:  # Airflow 2 does not have this module.
-    from airflow.decorators import task
-    from airflow.models import DAG
 
 
 def test_task_holds_its_lock_while_it_runs(client: coord_core.Client, run: Any):
@@ -47,12 +38,3 @@ def test_decorator_holds_the_lock_that_its_template_names(client: coord_core.Cli
         load("orders")
     assert run(dag).states == {"load": "success"}
     assert found == [("orders", "load", True)]
-
-
-@pytest.mark.parametrize("package", ["operators", "sensors", "triggers"])
-def test_importing_operators_with_an_old_airflow_names_the_required_release(monkeypatch: pytest.MonkeyPatch, package: str):
-    """This test also works with a newer Airflow: the package is imported again, as if it ran with Airflow 3.0."""
-    monkeypatch.setattr(compat, "AIRFLOW", (3, 0))
-    monkeypatch.delitem(sys.modules, f"coord_airflow.{package}", raising=False)
-    with pytest.raises(ImportError, match=r"need Airflow 3\.1, and this is .*CoordHook"):
-        import_module(f"coord_airflow.{package}")

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from airflow.providers.standard.operators.empty import EmptyOperator
 from airflow.sdk import DAG, task
+from airflow.sdk.exceptions import AirflowSkipException
 from coord_airflow import section_end as section
-from coord_airflow.compat import AirflowSkipException
 from coord_airflow.guard import SectionGuard
 from coord_airflow.operators.leader import ResignOperator
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator

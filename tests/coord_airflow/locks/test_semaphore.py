@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from airflow.sdk import DAG, task
-from coord_airflow.compat import AirflowSensorTimeout, AirflowSkipException, TaskDeferred
+from airflow.sdk.exceptions import AirflowSensorTimeout, AirflowSkipException, TaskDeferred
 from coord_airflow.fence import Fence
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator, SemaphoreKeeperOperator
 from coord_airflow.sensors.semaphore import SemaphoreSensor

@@ -10,8 +10,8 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from airflow.sdk.exceptions import TaskDeferred
 from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
-from coord_airflow.compat import TaskDeferred
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.operators.lock import LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.operators.semaphore import ReleaseSemaphoreOperator
@@ -47,23 +47,6 @@ def wait_for_lock(session: TaskSession = TASK) -> Triggerer:
 
 def waiting(client: coord_core.Client) -> list[str]:
     return [waiter.owner.label for waiter in client.lock("/orders").waiters()]
-
-
-async def test_cancelled_trigger_still_reads_airflows_response(monkeypatch: pytest.MonkeyPatch):
-    """Otherwise, in Airflow 3.1, the next request would get that response, and the triggerer would exit."""
-    is_asked, is_answered, is_read = asyncio.Event(), asyncio.Event(), asyncio.Event()
-
-    async def get_connection(*_: Any) -> None:
-        is_asked.set()
-        await is_answered.wait()
-        is_read.set()
-
-    monkeypatch.setattr(CoordHook, "aget_connection", get_connection)
-    triggerer = wait_for_lock()
-    await is_asked.wait()
-    await triggerer.stop()
-    is_answered.set()
-    await asyncio.wait_for(is_read.wait(), 90)
 
 
 async def test_place_in_the_queue_outlives_the_triggerer(client: coord_core.Client):

@@ -6,7 +6,6 @@ moment may never return.
 
 from __future__ import annotations  # public signatures have types that only type checkers import
 
-import asyncio
 import contextlib
 import math
 import secrets
@@ -15,8 +14,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
+from airflow.sdk import BaseHook, get_current_context
+from airflow.sdk.exceptions import AirflowSkipException
+
 import coord_core
-from coord_airflow.compat import AirflowException, AirflowSkipException, BaseHook, get_current_context
 from coord_airflow.holding import held_by_another, locks_of_task
 from coord_airflow.hooks.connection import parse_connection, url_of
 from coord_airflow.session import Seconds, duration, label_of, one_of
@@ -76,8 +77,7 @@ class CoordHook(BaseHook):
     async def _aurl(self) -> ClientUrl:
         """`_url` for triggers: does not block the event loop."""
         if self._parsed_url is None:
-            # Shielded because the triggerer of Airflow 3.1 exits if a request is cancelled before its response arrives.
-            self._parsed_url = parse_connection(await asyncio.shield(self.aget_connection(self.coord_conn_id)))
+            self._parsed_url = parse_connection(await self.aget_connection(self.coord_conn_id))
         return self._parsed_url
 
     def get_conn(self) -> Client:
@@ -264,7 +264,7 @@ def _current_task_label() -> str:
     """Return the label of the task that runs in this process, or "" if there is none."""
     try:
         return label_of(get_current_context()["ti"])
-    except RuntimeError, AirflowException:
+    except RuntimeError:
         return ""
 
 

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 from airflow.sdk import Context
+from airflow.sdk.exceptions import AirflowFailException
 
-from coord_airflow.compat import AirflowFailException
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.lease import is_usable
@@ -62,6 +62,7 @@ class KeeperOperator(HoldLimit):
         """Finish if the lock is no longer held or all other tasks have ended.  Otherwise defer again: the event was too early."""
         if not self._is_resource_held():
             return
+        # A stored event of 0.1.0 is empty.
         if not event.get("is_last") or self._has_other_active_task(context["ti"]):
             self._defer_to_trigger()
         self.log.warning(

@@ -15,8 +15,9 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from airflow.listeners import hookimpl
+from airflow.sdk import conf
+from airflow.sdk.plugins_manager import AirflowPlugin
 
-from coord_airflow.compat import AirflowPlugin, conf
 from coord_core.errors import CoordError, OutcomeUnknown, SessionClosed
 from coord_core.text import escape_log
 

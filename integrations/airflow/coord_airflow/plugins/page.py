@@ -12,10 +12,10 @@ from html import escape
 
 from airflow.api_fastapi.auth.managers.models.resource_details import AccessView
 from airflow.api_fastapi.core_api.security import requires_access_view
+from airflow.sdk.exceptions import AirflowNotFoundException
 from fastapi import Depends, FastAPI
 from fastapi.responses import HTMLResponse
 
-from coord_airflow.compat import AirflowNotFoundException
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.plugins.overview import CLAIMS_PER_FOLDER, Overview, Party, Resource, read_overview
 from coord_airflow.plugins.run_links import links_of

@@ -10,10 +10,9 @@ from urllib.parse import quote
 
 from airflow.models.dagrun import DagRun
 from airflow.models.taskinstance import TaskInstance
+from airflow.sdk import conf
 from airflow.utils.session import create_session
 from sqlalchemy import select
-
-from coord_airflow.compat import conf
 
 _LABEL = re.compile(r"(?P<ids>[\w.-]+)(?:\[(?P<index>[0-9]+)\])? (?P<run>[^\0]+)")
 #: Maximum number of interpretations of labels to look up, for all labels together.  A query has three parameters for each.

@@ -10,9 +10,9 @@ import sys
 from typing import Any
 
 from airflow.listeners import hookimpl
+from airflow.sdk.plugins_manager import AirflowPlugin
 
 from coord_airflow import internals
-from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowPlugin
 from coord_core.errors import failure_reason
 from coord_core.system.parent_death import die_with_parent
 from coord_core.text import escape_log
@@ -103,4 +103,4 @@ LISTENER = SectionListener()
 
 class SectionsPlugin(AirflowPlugin):
     name = "coord_sections"
-    listeners = [_RunListener()] if AIRFLOW >= OPERATORS and sys.argv[1:2] in (["scheduler"], ["api-server"]) else []
+    listeners = [_RunListener()] if sys.argv[1:2] in (["scheduler"], ["api-server"]) else []

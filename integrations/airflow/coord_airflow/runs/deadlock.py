@@ -13,7 +13,8 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from coord_airflow.compat import AirflowFailException
+from airflow.sdk.exceptions import AirflowFailException
+
 from coord_airflow.holding import holder_of, holders_of, name_of, session_of
 from coord_airflow.runs.lease import Lease
 from coord_airflow.runs.run_lock import RunLock

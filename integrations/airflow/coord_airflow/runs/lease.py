@@ -5,7 +5,7 @@
     a keeper or a waiting task         extends the session, and relies on nothing
     the section or the run has ended   `end_leases`, and the lock is released (`coord_airflow.section_end`)
 
-Rule: a lease looks up its session's number.  A keeper of release 0.4.0 would refuse an output with a field for it.
+Rule: a lease looks up its session's number.  The outputs that are stored in XComs and triggers have no field for it.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from coord_airflow.hold_limit import remaining_hold_s
 from coord_airflow.holding import holder_of, name_of, token_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.session import is_foreign
-from coord_core.errors import CoordError, LimitExceeded, LockLost, UnsupportedVersion
+from coord_core.errors import CoordError, LimitExceeded, LockLost
 from coord_core.system.clocks import clock_ms
 from coord_core.text import escape_log
 
@@ -87,7 +87,7 @@ class Lease:
                         await lease.extend(self.hold_s(), lease=0 if self.name is None else None)
                     self._record(lease.remaining())
                     await asyncio.sleep(min(_INTERVAL_S, (lease.remaining() or self.hold_s()) / 10))
-                except LockLost, UnsupportedVersion:
+                except LockLost:
                     raise
                 except (CoordError, TimeoutError) as error:
                     why = f"{name_of(self.held)} could not be renewed: {str(error) or 'no answer, or this process is busy'}"
@@ -124,7 +124,7 @@ def is_usable(client: Client, held: Mapping[str, Any]) -> bool:
 
 def end_leases(client: Client, held: Mapping[str, Any], within_s: float) -> None:
     """End the leases of all tasks for good, also those of killed ones.  A task that still runs has `within_s` to stop."""
-    with contextlib.suppress(LockLost, UnsupportedVersion):  # in both cases, there are none
+    with contextlib.suppress(LockLost):  # A lost lock has no leases.
         _open(client, held, holder_of(client, held)).end(everyone=True, within=within_s, final=True)
 
 

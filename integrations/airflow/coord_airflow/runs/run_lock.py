@@ -23,11 +23,11 @@ from typing import TYPE_CHECKING, Any
 
 from coord_airflow.hold_limit import HoldLimit
 from coord_airflow.holding import hint_key, holders_of, name_of, session_of
-from coord_airflow.internals import lookup
+from coord_airflow.internals import context_of, lookup
 from coord_airflow.runs.lease import Lease, is_usable
 from coord_airflow.runs.shape import Section, is_in, is_looped, mapped_group, sections, takes
 from coord_airflow.runs.slots import Slot
-from coord_airflow.runs.states import ENDED, States, blocked_by_past, context_of, count, states_beside, states_of
+from coord_airflow.runs.states import ENDED, States, blocked_by_past, count, states_beside, states_of
 from coord_airflow.session import TaskSession, deployment_name, for_iteration, hashed_path, label_of
 from coord_core.errors import LeadershipLost, LockLost, LostError, OutcomeUnknown, RetryableError
 from coord_core.text import escape_log
@@ -129,7 +129,7 @@ class RunLock:
             if turn is not None and turn.session == number:
                 return False  # Its task has yet to accept the lock, and may give it back.
             name = session.name.split("/")[3]
-        else:  # Release 0.4.0 names a session after its task, and after the taker if that is another one.
+        else:  # Stored data: 0.4.0 named a session after its task, and after the taker if that was another one.
             name = session.label.removeprefix(f"{deployment_name()}: {self._ti.dag_id}.").partition(" ")[0]
             if session.name == TaskSession.name_of(self._ti, *_split_index(name), self._name):
                 return True

@@ -13,7 +13,6 @@ from typing import Any
 
 from airflow.sdk import XComArg
 
-from coord_airflow.compat import AIRFLOW
 from coord_airflow.hold_limit import HoldLimit
 from coord_airflow.internals import is_a, is_plain_approval, lookup
 
@@ -120,7 +119,7 @@ def is_in(task: Any, group: str | None) -> bool:
 
 def is_looped(task: Any) -> bool:
     """Return whether a task is in a task loop."""
-    return AIRFLOW >= (3, 4) and lookup("get_enclosing_loop")(task) is not None
+    return lookup("get_enclosing_loop")(task) is not None
 
 
 def _build_section(begin: Any, ends: list[Any]) -> Section:

@@ -15,7 +15,9 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.request import urlopen
 
-from coord_airflow.compat import AirflowRescheduleException, conf
+from airflow.sdk import conf
+from airflow.sdk.exceptions import AirflowRescheduleException
+
 from coord_airflow.hold_limit import START_AGAIN_AFTER_S, is_dag_test, is_task_test
 from coord_airflow.holding import presence, session_of
 from coord_core.errors import CoordError

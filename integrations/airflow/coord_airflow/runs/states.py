@@ -6,7 +6,7 @@ Rule: the number of requests does not depend on the number of tasks.
 from collections.abc import Collection
 from typing import Any
 
-from coord_airflow.internals import ask_supervisor, render_as
+from coord_airflow.internals import ask_supervisor
 from coord_airflow.runs.shape import Section, can_skip_others, is_in, mapped_group
 
 #: Task states by task id and map index (or -1).
@@ -70,16 +70,6 @@ def states_beside(ti: Any, task_ids: Collection[str], task: Any, index: int) -> 
 def count(ti: Any, task: Any) -> int:
     """Return how many instances a task has in the run of `ti`."""
     return int(ti.get_ti_count(dag_id=ti.dag_id, task_ids=[task.task_id], run_ids=[ti.run_id]))
-
-
-def context_of(ti: Any, task: Any, index: int) -> Any:
-    """Return the context that another task of the run has in its own process.  Its "task" has rendered arguments."""
-
-    def upstream_indexes(before: Any) -> int | list[int] | None:
-        group = mapped_group(before)
-        return None if group is None else index if group == mapped_group(task) else list(range(count(ti, before)))
-
-    return render_as(ti, task, index, upstream_indexes)
 
 
 def blocked_by_past(context: Any, section: Section, *, certainly: bool) -> str | None:

@@ -16,7 +16,6 @@ from typing import Any
 
 import psutil
 
-from coord_airflow.compat import AIRFLOW
 from coord_airflow.runs.lease import Lease, keep_all
 from coord_core.errors import LostError
 from coord_core.text import escape_log
@@ -62,12 +61,8 @@ class Watchdog:
         def stop(number: int, frame: Any) -> None:
             if callable(terminate):
                 terminate(number, frame)  # Airflow calls the task's `on_kill`.
-            if process != os.getpid():
-                return
-            if self._stop_reason is not None:
+            if process == os.getpid() and self._stop_reason is not None:
                 raise error(self._stop_reason)
-            if AIRFLOW < (3, 3):  # Older releases kill only this process; its children would run without the lock.
-                _send_signal(_child_processes() - earlier_children, signal.SIGTERM)
 
         with handling_termination(stop):
             try:
@@ -118,15 +113,11 @@ def handling_termination(handler: Any) -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def _send_signal(processes: set[psutil.Process], number: int) -> None:
-    for process in processes:
-        with contextlib.suppress(psutil.Error):
-            process.send_signal(number)
-
-
 def _kill(processes: set[psutil.Process]) -> None:
     """Kill processes and wait for their end.  Leave their exit statuses to the task's code."""
-    _send_signal(processes, signal.SIGKILL)
+    for process in processes:
+        with contextlib.suppress(psutil.Error):
+            process.kill()
     deadline_s = time.monotonic() + _KILL_TIMEOUT_S
     while any(map(_is_alive, processes)) and time.monotonic() < deadline_s:
         time.sleep(_POLL_INTERVAL_S)

@@ -21,9 +21,9 @@ from concurrent import futures
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn
 
-from airflow.sdk import Context, PokeReturnValue
+from airflow.sdk import Context, PokeReturnValue, conf
+from airflow.sdk.exceptions import AirflowFailException, AirflowRescheduleException, AirflowSkipException, AirflowTaskTimeout
 
-from coord_airflow.compat import AirflowFailException, AirflowRescheduleException, AirflowSkipException, AirflowTaskTimeout, conf
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
 from coord_airflow.holding import WAITS, hint_key, name_of, render_order
 from coord_airflow.hooks.coord import CoordHook
@@ -246,7 +246,6 @@ class HoldingSensor(HoldLimit, Interruptible):
         """Return the task's output and hand the session off, or return None if the lock is not free within `timeout` seconds."""
         wait, turn = self._wait, client.lock(turn_path(session), takeover="fence")  # A retry has the turn of a killed try at once.
         if wait.lock is not None:
-            client.detached_lease(name_of(self._wanted()), token=1, session_id=1).end()  # It only raises if the nodes are too old.
             if wait.had_turn:
                 self._close_outdated_session(client, session)
             self._has_turn = turn.acquire(_TURN_TIMEOUT_S) is not None

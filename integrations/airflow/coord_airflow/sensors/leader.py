@@ -17,19 +17,18 @@ import json
 import math
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from airflow.sdk import Context, PokeReturnValue
-
-from coord_airflow.compat import (
+from airflow.sdk import Context, PokeReturnValue, conf
+from airflow.sdk.exceptions import (
     AirflowFailException,
     AirflowRescheduleException,
     AirflowSensorTimeout,
     AirflowSkipException,
     TaskDeferred,
-    conf,
 )
+
 from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
 from coord_airflow.holding import CLAIM
 from coord_airflow.hooks.coord import CoordHook
@@ -146,8 +145,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         self._dag_run: Any = None
         # An unscheduled run may have been triggered by a task of this deployment.
         self._is_unscheduled = False
-        # The path from the argument `claim`, exactly as rendered.  Earlier releases recorded claimed schedule intervals under that
-        # path.
+        # The path from the argument `claim`, exactly as rendered.  Stored claims can have that path instead of the interval's name.
         self._literal_claim: str | None = None
         # When the run's interval was due, in Unix time.  None: a user has asked for this run, by starting or clearing it.
         self._due: float | None = None
@@ -221,7 +219,7 @@ class LeaderSensor(HoldLimit, Interruptible):
     def execute_complete(self, context: Context, event: dict[str, Any]) -> Any:
         """Check again after the trigger's event, which may be late."""
         ti: Any = context["ti"]
-        # The trigger's deadline can be earlier than the sensor's.  Earlier releases of coord did not store the start time.
+        # The trigger's deadline can be earlier than the sensor's.  A task that 0.3.0 has deferred has no stored start time.
         self._started = ti.xcom_pull(ti.task_id, key=STARTED, map_indexes=ti.map_index) or event["deadline"] - self.timeout
         with self._interruptible(), self._skipping_next_tasks(context), self._withdrawing_on_error():
             return self._check_leadership_or_defer(context, self._started + self.timeout)
@@ -273,7 +271,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         if session is None:
             outlasts = self.on_unavailable == "wait"
             patient = time.time() < self._standby_deadline()
-            question = replace(check, patient=patient).plain()
+            question = asdict(replace(check, patient=patient))
             deadline = min(deadline, self._standby_deadline()) if patient else deadline
             return LeaderTrigger(coord_conn_id=self.coord_conn_id, question=question, outlasts=outlasts, deadline=deadline)
         return CandidateTrigger(
@@ -402,7 +400,7 @@ class LeaderSensor(HoldLimit, Interruptible):
 
         async def query_cluster(check: LeaderCheck) -> int | MustNotRun | None:
             async with await hook.aopen(label=check.member) as client:
-                check = await self._with_legacy_claim_path(client, check)
+                check = await self._with_stored_claim_path(client, check)
                 return 0 if await check.owns_claim(client) else await self._decide(client, check, claims=state == "success")
 
         self._due = self._scheduled_at = None  # A user who marks the sensor asks for the interval, however old it is.
@@ -418,7 +416,8 @@ class LeaderSensor(HoldLimit, Interruptible):
             raise LeadershipLost(escaped(answer.why)) if fails else self._must_not_run_error(answer)
         self._leave_claim_hint(context, check)
 
-    async def _with_legacy_claim_path(self, client: AsyncClient, check: LeaderCheck) -> LeaderCheck:
+    async def _with_stored_claim_path(self, client: AsyncClient, check: LeaderCheck) -> LeaderCheck:
+        """Return the check with the path of a claim that is stored under the run's id, if there is one."""
         literal = self._literal_claim
         is_backfill = self._is_unscheduled and self._dag_run.run_type == "backfill"
         if literal in (None, check.claim) or is_backfill or await client.value(str(literal)).get() is None:
@@ -475,7 +474,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             await self._outlast_resigned_epoch(hook, session)
         client = await (hook.aopen(label=check.member) if session is None else self._resume_session(hook, session))
         async with client:
-            answer = await self._decide(client, await self._with_legacy_claim_path(client, check))
+            answer = await self._decide(client, await self._with_stored_claim_path(client, check))
             if session is not None:
                 await self._finish_session(client, session, answer, keep_s)
         if answer is None or isinstance(answer, MustNotRun):

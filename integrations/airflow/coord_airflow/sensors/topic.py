@@ -4,9 +4,8 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from airflow.sdk import BaseSensorOperator, Context, PokeReturnValue
+from airflow.sdk import BaseSensorOperator, Context, PokeReturnValue, conf
 
-from coord_airflow.compat import conf
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.mapping import partial_with_path
 from coord_airflow.sensors.base import defer_until

@@ -1,5 +1,1 @@
 """Triggers: they wait in the triggerer for a lock, for permits, for leadership or for a message."""
-
-from coord_airflow.compat import require_operators
-
-require_operators()

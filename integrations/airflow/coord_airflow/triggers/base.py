@@ -172,8 +172,7 @@ class SessionTrigger(BaseTrigger):
             return None
         which = {"dag_id": ti.dag_id, "run_ids": [ti.run_id], "task_ids": [ti.task_id], "map_index": ti.map_index}
         try:
-            # Shielded for the same reason as in `CoordHook._aurl`.
-            states = await asyncio.shield(sync_to_async(lookup("RuntimeTaskInstance").get_task_states)(**which))
+            states = await sync_to_async(lookup("RuntimeTaskInstance").get_task_states)(**which)
         except Exception as error:  # noqa: BLE001 -- Airflow has several errors for this
             logger.warning("could not ask Airflow for the state of %s: %s", ti.task_id, escaped(str(error)))
             return None

@@ -54,8 +54,7 @@ class HoldingTrigger(SessionTrigger):
         """Return the client's handle of the lock or semaphore."""
 
     def arguments(self) -> dict[str, Any]:
-        # Omit unset arguments: the triggerer may still run an earlier release, which does not know them.
-        return {name: value for name in ("order", "had_turn", "agreement_lock") if (value := getattr(self, name))}
+        return {"order": self.order, "had_turn": self.had_turn, "agreement_lock": self.agreement_lock}
 
     async def wait(self, client: AsyncClient, timeout: float | None) -> bool:
         if await self._has_lost_turn(client):

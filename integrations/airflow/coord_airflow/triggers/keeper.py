@@ -40,8 +40,7 @@ class KeeperTrigger(SessionTrigger):
         self.keepers = keepers
 
     def arguments(self) -> dict[str, Any]:
-        # The triggerer may still run an earlier release, which does not know `keepers`.
-        return {"token": self.token, **({"keepers": self.keepers} if self.keepers else {})}
+        return {"token": self.token, "keepers": list(self.keepers)}
 
     async def run(self) -> AsyncIterator[TriggerEvent]:
         ends = over, _ = asyncio.create_task(self.wait(None, None)), asyncio.create_task(self._wait_for_other_tasks())
@@ -86,8 +85,7 @@ class KeeperTrigger(SessionTrigger):
         if ti is None:
             return []
         try:
-            # Shielded for the same reason as in `CoordHook._aurl`.
-            return await asyncio.shield(sync_to_async(other_states)(ti.dag_id, ti.run_id, [ti.task_id, *self.keepers]))
+            return await sync_to_async(other_states)(ti.dag_id, ti.run_id, [ti.task_id, *self.keepers])
         except Exception as error:  # noqa: BLE001 -- the other tasks may still be running
             self.log.warning("could not ask Airflow for the other tasks: %s", escaped(str(error)))
             return []

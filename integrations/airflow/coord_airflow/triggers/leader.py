@@ -123,7 +123,8 @@ class CandidateTrigger(SessionTrigger):
     """Sends its event when the session leads `election`.
 
     `shared`: the session belongs to a DAG run, and several tasks of the run may wait in it.  They take it from each other, so each
-    is `replaced` in turn, and its worker checks again.  Only the triggerers of earlier releases read this argument.
+    is `replaced` in turn, and its worker checks again.  The argument has no effect, but stored triggers have it, and a
+    triggerer of 0.9.0 requires it.
     """
 
     def __init__(self, *, election: str, shared: bool, **common: Any) -> None:

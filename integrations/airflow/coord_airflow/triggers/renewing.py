@@ -10,7 +10,7 @@ from typing import Any
 
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
-from coord_airflow.internals import INHERITS_QUEUE, SET_BY_TRIGGERER
+from coord_airflow.internals import SET_BY_TRIGGERER
 from coord_airflow.runs.lease import Lease, keep_all
 from coord_airflow.session import is_foreign
 from coord_core import LockLost
@@ -31,7 +31,7 @@ class RenewingTrigger(BaseTrigger):
     def around(cls, trigger: BaseTrigger, leases: list[Lease]) -> RenewingTrigger:
         classpath, arguments = trigger.serialize()
         renewing = cls(classpath=classpath, arguments=arguments, leases=[lease.plain() for lease in leases])
-        setattr(renewing, INHERITS_QUEUE, getattr(trigger, INHERITS_QUEUE, True))
+        renewing.trigger_queue_inherited_from_task = trigger.trigger_queue_inherited_from_task
         return renewing
 
     def serialize(self) -> tuple[str, dict[str, Any]]:
@@ -47,6 +47,7 @@ class RenewingTrigger(BaseTrigger):
             setattr(self._inner, name, getattr(self, name))
         task = asyncio.current_task()
         assert task is not None
+        # Stored triggers of 0.4.0 have leases without names.
         leases = [Lease(**each, name=each["held"].get("lease", "")) for each in self.leases]
         for lease in leases:
             await lease.hook._aurl()
@@ -68,7 +69,7 @@ class RenewingTrigger(BaseTrigger):
             renewing.cancel()
 
     async def on_kill(self) -> None:
-        if hasattr(self._inner, "on_kill"):
+        if self._inner is not None:
             await self._inner.on_kill()
 
     async def cleanup(self) -> None:

@@ -35,6 +35,7 @@ class TopicTrigger(BaseTrigger):
     nothing.
 
     `number`: of the topic to which `start` belongs.  If the topic was deleted and created again, the trigger searches all of it.
+    Stored triggers of 0.1.0 have no number.
     """
 
     def __init__(

@@ -15,9 +15,10 @@ import logging
 from collections.abc import AsyncIterator, Hashable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from airflow.sdk.exceptions import AirflowNotFoundException
 from airflow.triggers.base import BaseEventTrigger, TriggerEvent
+from airflow.triggers.shared_stream import AdvanceItem, SharedStreamProducer
 
-from coord_airflow.compat import AdvanceItem, AirflowNotFoundException, SharedStreamProducer
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.templates import require_path
 from coord_core.errors import CoordError, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
