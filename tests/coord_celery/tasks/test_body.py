@@ -398,10 +398,10 @@ def test_options_can_be_task_arguments_class_attributes_or_annotations(app):
     ("options", "message"),
     [
         ({"uniqe_on": "account"}, "unknown option 'uniqe_on'; did you mean 'unique_on'"),
-        ({"raise_on_duplicate": True}, 'write on_duplicate="raise"'),
-        ({"lock_expiry": 60}, "the lock lasts as long as the task runs"),
-        ({"once": {"graceful": True}}, 'on_duplicate="ignore" for graceful=True'),
-        ({"heimdall": {"unique": True}}, "@limited_task for its rates"),
+        ({"raise_on_duplicate": True}, "unknown option 'raise_on_duplicate': it belongs to another library"),
+        ({"lock_expiry": 60}, "unknown option 'lock_expiry': it belongs to another library"),
+        ({"once": {"graceful": True}}, "unknown option 'once': it belongs to another library"),
+        ({"heimdall": {"unique": True}}, "unknown option 'heimdall': it belongs to another library"),
         ({"on_conflict": "queue"}, "on_conflict must be one of"),
         ({"unique_on": "acount"}, "no argument named acount"),
         ({"singleton": {"unique_on": "account"}}, r"singleton must be SingletonOptions\(...\)"),
@@ -414,6 +414,6 @@ def test_options_that_nothing_would_read_fail_at_declaration(app, options, messa
 
     with pytest.raises((TypeError, ValueError), match=message):
         app.task(**{"base": SingletonTask, "shared": False, "lazy": False, **options})(work)
-    if "once" in options or "lock_expiry" in options:
+    if message.startswith("unknown option"):
         with pytest.raises(TypeError, match=message):
             singleton_task(app, **options)(work)

@@ -1,13 +1,12 @@
 """Checks how a guarded task is declared, and reads the options that its class has as attributes.
 
-Rule: an unknown option raises an error that suggests the right spelling.  Otherwise a task would run without the lock that its code
-asks for.
+Rule: an unknown option raises an error.  Otherwise a task would run without the lock that its code asks for.
 """
 
 import difflib
 import inspect
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -33,28 +32,25 @@ _CELERY_DECORATOR_OPTIONS = frozenset(
     }
 )
 
-#: Options of celery-singleton, celery-once and celery-heimdall, and what to write instead.
-_MIGRATION_HINTS = {
-    "raise_on_duplicate": 'write on_duplicate="raise"',
-    "lock_expiry": "remove it: the lock lasts as long as the task runs, and is released when its process dies",
-    "once": 'write unique_on=("a",) for keys=["a"], and on_duplicate="ignore" for graceful=True',
-    "heimdall": 'write key=... for its "key", on_duplicate="raise" for "unique_raises", and use @limited_task for its rates',
-}
+#: Options of celery-singleton, celery-once and celery-heimdall.  `packages.md` says what to write instead.
+_FOREIGN_OPTIONS = ("raise_on_duplicate", "lock_expiry", "once", "heimdall")
 
 #: The options that mean the same in `@singleton_task` and in `@limited_task`.
 _COUNTERPARTS = {"on_full": "on_conflict", "on_conflict": "on_full"}
 
-#: Options that were added after release 0.3.0.  A user's task class may already use such a name for something else.
-_NEWER_OPTIONS = ("debounce", "max_wait", "limits")
+#: Options with such common names that a mixin of a task class may use them for something else.
+_COMMON_NAMES = ("debounce", "max_wait", "limits")
 
 #: Minimum similarity at which a class attribute counts as a misspelt option.  It is high, because classes may have any attributes.
-_MISSPELLING_CUTOFF = 0.88
+_ATTRIBUTE_CUTOFF = 0.88
+#: Minimum similarity at which the error for an unknown argument of a decorator suggests an option.
+_ARGUMENT_CUTOFF = 0.6
 
 
 def complete(task_class: type, parameters: Callable[[], Parameters] | None) -> None:
     """Set the options of a task class, with those that it has as attributes.  `parameters`: None if it has no body.
 
-    Raises `TypeError` for an option that has another name here, and `ValueError` for an invalid value.
+    Raises `TypeError` for an unknown option, and `ValueError` for an invalid value.
     """
     names = [name for name in _OPTIONS if _has_options(task_class, name)]
     if not names:
@@ -84,14 +80,6 @@ def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> 
     """Raise `ValueError` if the key names an argument that neither the body nor one of its wrappers has."""
     if names := names_in_key(options):
         options._check_against(parameters().accepted(names))
-
-
-def taken_by_base(task_class: type, name: str, value: Any) -> bool:
-    """Return whether a base class that is not a guarded task uses the name of a newer option for an attribute of its own."""
-    if _has_limit(value):
-        return False
-    owners = [owner for owner in task_class.__mro__ if name in vars(owner)]
-    return any("coord_options" not in dir(owner) for owner in owners)
 
 
 def check_plain(task: Task) -> None:
@@ -195,7 +183,7 @@ def _declared_options(task_class: type, name: str, options_class: type[GuardOpti
 
 def _is_option(task_class: Any, name: str, attributes: Mapping[str, Any]) -> bool:
     """Return whether an attribute with the name of an option is meant as that option."""
-    if name not in _NEWER_OPTIONS:
+    if name not in _COMMON_NAMES:
         return True
 
     value = attributes[name]
@@ -207,28 +195,38 @@ def _is_option(task_class: Any, name: str, attributes: Mapping[str, Any]) -> boo
             return False
     if callable(value) or isinstance(value, bool | property):
         return False
-    return not taken_by_base(task_class, name, value)
+    owners = [owner for owner in task_class.__mro__ if name in vars(owner)]
+    return all("coord_options" in dir(owner) for owner in owners)  # a class that is no guarded task means something else
 
 
 def _reject_misspelt(attributes: Mapping[str, Any], fields: list[str]) -> None:
     """Raise `TypeError` for a class attribute that is an option of another library, or looks like a misspelt option."""
-    long_names = [field for field in fields if "_" in field and field not in _NEWER_OPTIONS]
+    long_names = [field for field in fields if "_" in field and field not in _COMMON_NAMES]
     for attribute, value in attributes.items():
         if _is_option_of_other_library(attribute, value):
-            raise TypeError(f"unknown option {attribute!r}: {_MIGRATION_HINTS[attribute]}")
+            raise _foreign_option_error(attribute)
 
         is_known = attribute in fields or attribute in _TASK_ATTRIBUTES
         if is_known or attribute.startswith("_"):
             continue
-        matches = difflib.get_close_matches(attribute, long_names, n=1, cutoff=_MISSPELLING_CUTOFF)
-        if matches:
-            raise TypeError(f"unknown option {attribute!r}; did you mean {matches[0]!r}?")
+        if suggestion := _suggestion(attribute, long_names, _ATTRIBUTE_CUTOFF):
+            raise TypeError(f"unknown option {attribute!r}{suggestion}")
+
+
+def _suggestion(name: str, known: Iterable[str], cutoff: float) -> str:
+    """Return the end of an error message that suggests the most similar name; empty if none is similar."""
+    matches = difflib.get_close_matches(name, known, n=1, cutoff=cutoff)
+    return f"; did you mean {matches[0]!r}?" if matches else ""
+
+
+def _foreign_option_error(name: str) -> TypeError:
+    return TypeError(f"unknown option {name!r}: it belongs to another library")
 
 
 def _is_option_of_other_library(attribute: str, value: Any) -> bool:
     if attribute in ("once", "heimdall"):
         return isinstance(value, dict)
-    return attribute in _MIGRATION_HINTS and value is not None
+    return attribute in _FOREIGN_OPTIONS and value is not None
 
 
 def reject_unknown(options: Mapping[str, Any], base: type, options_class: type[GuardOptions]) -> None:
@@ -238,15 +236,11 @@ def reject_unknown(options: Mapping[str, Any], base: type, options_class: type[G
         is_decorator_option = option in _CELERY_DECORATOR_OPTIONS or option in ("base", "name")
         if is_decorator_option or hasattr(base, option):
             continue
-        if option in _MIGRATION_HINTS:
-            raise TypeError(f"unknown option {option!r}: {_MIGRATION_HINTS[option]}")
+        if option in _FOREIGN_OPTIONS:
+            raise _foreign_option_error(option)
         if advice := _advice_for_other_decorator(option, value):
             raise TypeError(f"unknown option {option!r}: {advice}")
-
-        matches = difflib.get_close_matches(option, known, n=1)
-        if matches:
-            raise TypeError(f"unknown option {option!r}; did you mean {matches[0]!r}?")
-        raise TypeError(f"unknown option {option!r}")
+        raise TypeError(f"unknown option {option!r}{_suggestion(option, known, _ARGUMENT_CUTOFF)}")
 
 
 def _advice_for_other_decorator(option: str, value: Any) -> str:

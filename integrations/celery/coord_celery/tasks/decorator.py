@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from celery import Celery, Task, current_app, shared_task
 
 from coord_celery.definition.call_key import KeyFunction
-from coord_celery.definition.declaration import check_names, reject_unknown, taken_by_base
+from coord_celery.definition.declaration import check_names, reject_unknown
 from coord_celery.definition.limit import Limit, register_limits
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
@@ -69,7 +69,9 @@ def singleton_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]]
         wait_timeout=wait_timeout,
         queued_ttl=queued_ttl,
         cooldown=cooldown,
-        **_newer_options(celery_task_options, debounce=debounce, max_wait=max_wait, limits=limits),
+        debounce=debounce,
+        max_wait=max_wait,
+        limits=limits,
         on_lost=on_lost,
         on_unavailable=on_unavailable,
     )
@@ -112,7 +114,7 @@ def limited_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]](
         limit=limit,
         rate_limit=rate_limit,
         burst=burst,
-        **_newer_options(celery_task_options, limits=limits),
+        limits=limits,
         key=key,
         unique_on=unique_on,
         on_full=on_full,
@@ -122,16 +124,6 @@ def limited_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]](
         on_unavailable=on_unavailable,
     )
     return _make_decorator(app, LimitedTask, {"limited": options}, {"bind": bind, **celery_task_options})
-
-
-def _newer_options(celery_task_options: dict[str, Any], **given: Any) -> dict[str, Any]:
-    """Return the newer options that are meant for the plugin.  Those for which `base` has an attribute go to `app.task`."""
-    base = celery_task_options.get("base") or Task
-    for name, value in list(given.items()):
-        is_set = value != getattr(SingletonOptions, name)
-        if is_set and taken_by_base(base, name, value):
-            celery_task_options[name] = given.pop(name)
-    return given
 
 
 def _check_app(app: Any, name: str) -> None:
