@@ -20,7 +20,7 @@ from pathlib import Path
 import kombu.pools
 import pytest
 import redis
-from celery import Celery, signals
+from celery import Celery
 from celery.backends import cache
 from celery.result import AsyncResult
 from coord_celery import init_app, singleton_task
@@ -62,15 +62,6 @@ WORKER_TIMEOUTS = {
     "waiting.parking.CLAIM_S": 60,
     "waiting.lost_turns.LOST_S": 3600,
 }
-
-
-@signals.before_task_publish.connect
-@signals.after_task_publish.connect
-def _keep_publish_signals_on(**_):
-    """In older releases of Celery, an app that has published without any handler can miss the handlers that a test adds later.
-
-    The app keeps the signal's empty list of handlers, and the signal replaces that list after a handler was garbage collected.
-    """
 
 
 @pytest.fixture(autouse=True)

@@ -14,10 +14,11 @@ import threading
 import time
 from pathlib import Path
 
-from celery import Celery, Task, current_task, signals
+from celery import Celery, current_task, signals
 from celery.exceptions import Reject
 from coord_celery import init_app, limited_task, singleton_task
 from coord_celery.messages import ATTEMPT_HEADER
+from coord_celery.task_message import TaskMessage
 from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
@@ -25,10 +26,6 @@ from tests.coord_celery.crowd import declare_crowd
 from tests.coord_celery.flow import declare_flow
 from tests.coord_celery.monitoring.tasks import declare_monitored
 from tests.support.waiting import until
-
-#: Celery has this option from 5.7 on.  `scripts.versions lowest` runs some of these tests with an older release.
-RETRIED_IF_LOST = {"retry_on_worker_lost": True} if hasattr(Task, "retry_on_worker_lost") else {}
-
 
 #: The fields of its request that a task reports.
 SEEN = ("args", "kwargs", "retries", "timelimit", "eta", "expires", "shadow", "parent_id", "root_id", "group", "group_index")
@@ -92,8 +89,6 @@ def signal_during_request(task, args, **_):
 
 def log_request(task):
     """Log the task's request, and the message that a worker would send again (`test_resent_message.py`)."""
-    from coord_celery.task_message import TaskMessage  # workers of release 0.8 import this app, too, and lack that module
-
     request = task.request
     message = TaskMessage.of_run(request, {})
     headers = {name: value for name, value in message.headers.items() if not name.startswith("coord_") and name != "task"}
@@ -279,12 +274,19 @@ def declare_tasks(app):
     def guarded_and_redelivered(self, name, gate=None):
         return work(self, gate)
 
-    @singleton_task(app, shared=False, bind=True, unique_on=("name",), default_retry_delay=0, **RETRIED_IF_LOST)
+    @singleton_task(app, shared=False, bind=True, unique_on=("name",), default_retry_delay=0, retry_on_worker_lost=True)
     def guarded_and_retried(self, name, gate=None):
         return work(self, gate)
 
     @singleton_task(
-        app, shared=False, bind=True, unique_on=("name",), acks_late=True, default_retry_delay=0, max_retries=2, **RETRIED_IF_LOST
+        app,
+        shared=False,
+        bind=True,
+        unique_on=("name",),
+        acks_late=True,
+        default_retry_delay=0,
+        max_retries=2,
+        retry_on_worker_lost=True,
     )
     def killed_each_time(self, name):
         """Kills its process, as the kernel does if there is no memory left."""

@@ -48,9 +48,6 @@ METHODS = {
     "Channel._put_fanout": "(self, exchange, message, routing_key, **kwargs)",
     "Channel.conn_or_acquire": "(self, client=None)",
     "QoS._remove_from_indices": "(self, delivery_tag, pipe=None)",
-}
-#: The same for `coord_safe_redis`, which needs kombu 5.7.
-METHODS_OF_5_7 = {
     "Channel._brpop_read": "(self, **options)",
     "Channel._brpop_start": "(self, timeout=None)",
     "Channel._flush_brpop_reauth": "(self)",
@@ -85,14 +82,13 @@ def test_installed_releases_have_all_that_is_listed(app):
     assert releases.missing(app, LISTED) == []
 
 
-@pytest.mark.parametrize("name", METHODS if kombu.VERSION < (5, 7) else METHODS | METHODS_OF_5_7)
+@pytest.mark.parametrize("name", METHODS)
 def test_private_method_has_the_same_parameters(name):
     owner, method = name.split(".")
     found = getattr(symbol_by_name(f"kombu.transport.redis:{owner}"), method)
-    assert str(inspect.signature(found)) == (METHODS | METHODS_OF_5_7)[name]
+    assert str(inspect.signature(found)) == METHODS[name]
 
 
-@pytest.mark.skipif(kombu.VERSION < (5, 7), reason="coord_safe_redis needs kombu 5.7")
 def test_kombu_keeps_the_timer_that_restores_messages_in_the_poller():
     assert "._restore_messages_tref = " in inspect.getsource(symbol_by_name("kombu.transport.redis:Transport"))
 
@@ -126,21 +122,21 @@ def test_celerys_pydantic_wrapper_keeps_the_body_in_the_closure_variable_task_fu
 )
 def test_worker_does_not_start_without_an_internal_that_it_needs(app, monkeypatch, name):
     monkeypatch.delattr(name.replace(":", "."))
-    with pytest.raises(ImproperlyConfigured, match=rf"without {name}: this is Celery {celery.__version__} .* 5\.5 to 5\.7"):
+    with pytest.raises(ImproperlyConfigured, match=rf"without {name}: this is Celery {celery.__version__} .* kombu 5\.7$"):
         make_worker(app)
 
 
 @pytest.mark.parametrize("library", [celery, kombu])
-@pytest.mark.parametrize(("version", "is_tested"), [("5.5.0", True), ("5.7.12", True), ("5.8.0rc1", False), ("6.0.0", False)])
+@pytest.mark.parametrize(("version", "is_tested"), [("5.7.0", True), ("5.7.12", True), ("5.8.0rc1", False), ("6.0.0", False)])
 def test_worker_names_a_release_that_was_not_tested(app, monkeypatch, caplog, library, version, is_tested):
     monkeypatch.setattr(library, "__version__", version)
     make_worker(app)
     assert ("was not tested" in caplog.text, version in caplog.text) == (not is_tested, not is_tested)
 
 
-def test_newest_tested_release_is_the_one_that_the_tests_install():
+def test_tested_release_is_the_one_that_the_tests_install():
     pins = (PLUGIN.parents[2] / "constraints/dev.txt").read_text()
-    assert set(re.findall(r"^(?:celery|kombu)==(\d+)\.(\d+)", pins, re.MULTILINE)) == {tuple(map(str, releases.NEWEST))}
+    assert set(re.findall(r"^(?:celery|kombu)==(\d+\.\d+)", pins, re.MULTILINE)) == {releases.TESTED}
 
 
 def test_worker_does_not_start_with_a_pool_that_the_plugin_does_not_know(app):
@@ -187,9 +183,9 @@ def test_only_the_adapter_uses_private_names_of_celery():
 
 
 def test_each_private_name_that_the_adapter_uses_is_checked():
-    listed = {part for name in (*LISTED, *METHODS_OF_5_7) for part in re.split(r"[.:]", name)}
-    # Other tests of this file check the first three kinds.  Celery has the fourth only from 5.7 on, and the last is Python's.
-    others = r"_orig_.*|_decorated|_restore_messages_tref|_dump_pydantic_arguments|_replace"
+    listed = {part for name in (*LISTED, *METHODS) for part in re.split(r"[.:]", name)}
+    # Other tests of this file check the first three kinds, and the last is Python's.
+    others = r"_orig_.*|_decorated|_restore_messages_tref|_replace"
     unlisted = foreign_private_names(ADAPTER) - listed - {*redis_fetching._REQUIRED_ATTRIBUTES, *redis_fetching._REQUIRED_OF_POLLER}
     assert [name for name in unlisted if not re.fullmatch(others, name)] == []
 

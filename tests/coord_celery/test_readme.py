@@ -7,9 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import celery
 import pytest
-import sqlalchemy
 from coord_celery import LimitedOptions, SingletonOptions
 from coord_celery.settings import MARGIN_S
 
@@ -87,16 +85,12 @@ def test_settings_table_in_the_docs_lists_every_setting():
 )
 def test_examples_run(page, tmp_path):
     """Examples with a file name are written to files, others run in one program.  All pages use the files of the README."""
-    if page == "failures.md" and sqlalchemy.__version__ < "2":
-        pytest.skip("its example uses a newer SQLAlchemy")
     program = "from shop import app\n"
     files = [block for block in blocks_of(README) if block.title]
     for block in files + [block for block in blocks_of((PAGES / page).read_text()) if not block.title]:
         text = block.text
         for there, here in SERVERS.items():
             text = text.replace(there, here.format(directory=tmp_path))
-        if celery.VERSION < (5, 7):
-            text = text.replace("retry_on_worker_lost", "reject_on_worker_lost")
         if block.title:
             (tmp_path / block.title).write_text(text)
         elif block.language == "python":

@@ -3,7 +3,6 @@
 import os
 import uuid
 
-import celery
 import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
@@ -97,7 +96,7 @@ def test_updated_settings_take_effect_or_raise_an_error(real, tmp_path, coord, n
     if is_loaded:
         assert app.coord_link.settings.url == real["coord_url"]
     app.conf.update(broker_url="memory://", result_backend="cache+memory://", coord_url=coord.url)
-    if variable == "OTHER" and (namespace is None or celery.VERSION >= (5, 7)):
+    if variable == "OTHER":
         assert task.delay(7).id == task.delay(7).id
         app.coord_link.close()
     else:

@@ -124,7 +124,7 @@ def test_message_that_cannot_be_read_is_refused(message):
     ],
 )
 def test_message_that_would_crash_celerys_workers_is_refused(headers, options, body):
-    """With Celery 5.7, one worker after the other gets such a message, and exits with a `TypeError`."""
+    """One worker after the other gets such a message, and exits with a `TypeError`."""
     with pytest.raises(TaskRefused, match="cannot be read"):
         decode_message(encode_message(TaskMessage(body, {**PARCEL.headers, **headers}, options), Keyring(), PLACE))
 

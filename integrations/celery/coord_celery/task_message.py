@@ -424,8 +424,8 @@ def _driver_type(app: Celery) -> str:
 class CeleryHeaders(msgspec.Struct, frozen=True):
     """Headers that Celery's workers use without a check.
 
-    With Celery 5.7, a value of another type crashes each worker that gets the message.  After a message without an id, the worker
-    consumes no other message.
+    A value of another type crashes each worker that gets the message.  After a message without an id, the worker consumes no other
+    message.
     """
 
     task: str = ""

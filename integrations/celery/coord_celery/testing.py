@@ -5,8 +5,8 @@
         with without_servers(app):
             yield
 
-`app.conf.update(broker_url=...)` is not enough for that.  Celery prefers the environment variable CELERY_BROKER_URL, before release
-5.7 also a setting with a namespace such as Django's, and it keeps the connections that it has made.
+`app.conf.update(broker_url=...)` is not enough for that.  Celery prefers the environment variable CELERY_BROKER_URL, and it keeps
+the connections that it has made.
 """
 
 import os

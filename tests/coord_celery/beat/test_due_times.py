@@ -5,7 +5,6 @@ from importlib.util import find_spec
 from random import Random
 from zoneinfo import ZoneInfo
 
-import celery
 import pytest
 from celery import Celery
 from celery.schedules import crontab, schedule, solar
@@ -124,7 +123,6 @@ def test_crontab_due_times_match_those_of_celery():
         assert due == after + value.remaining_estimate(after) or due.utcoffset() != after.utcoffset()
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 6), reason="Celery's own scheduler is an hour off")
 @pytest.mark.parametrize("day", [datetime(2026, 3, 29, tzinfo=BERLIN), datetime(2026, 10, 25, tzinfo=BERLIN)])
 @pytest.mark.parametrize("value", [crontab(minute=30, hour=2), schedule(3600)], ids=repr)
 def test_crontab_due_times_agree_with_celerys_is_due(day, value):
@@ -141,7 +139,6 @@ def test_crontab_due_times_agree_with_celerys_is_due(day, value):
 
 @needs_ephem
 def test_sunset_is_not_an_hour_off_when_clocks_change():
-    """Before 5.7, Celery would run the task again an hour later."""
     for day, hour in ((datetime(2026, 3, 29, tzinfo=BERLIN), 19), (datetime(2026, 10, 25, tzinfo=BERLIN), 16)):
         found = due_times(in_berlin(solar("sunset", 52.5, 13.4)), day, 2)
         assert [(due.day, due.hour) for due in found] == [(day.day, hour), (day.day + 1, hour)]

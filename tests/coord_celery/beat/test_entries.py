@@ -123,7 +123,7 @@ def test_entry_that_cannot_run_is_refused(entries, schedule, options, message):
 
 
 def on_days(day_of_week, day_of_month, month_of_year):
-    """Return the crontab as Celery creates it before 5.7, without a check of the date."""
+    """Return a crontab without Celery's check of the date, as a stored entry may have it."""
     found = crontab(0, 0, day_of_week, day_of_month)
     found._orig_month_of_year, found.month_of_year = month_of_year, crontab(month_of_year=month_of_year).month_of_year
     return found

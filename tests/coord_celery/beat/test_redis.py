@@ -1,6 +1,5 @@
 """Redis receives each periodic task once.  These tests use no cluster."""
 
-import kombu
 import pytest
 import redis
 from coord_celery.beat.broker import BrokerConnection
@@ -87,8 +86,7 @@ def test_deduplicated_publish_respects_kombus_key_prefix_priority_and_queue_expi
     assert all(key.startswith("shop:") for key in database.keys("*"))
     (stored,) = database.keys("shop:short*")
     assert database.llen(stored) == 1
-    knows_expiry = kombu.VERSION >= (5, 7)
-    assert (0 < database.ttl(stored) <= 60) is knows_expiry
+    assert 0 < database.ttl(stored) <= 60
 
 
 def test_key_prefix_none_means_no_prefix(start_beat, database):

@@ -4,7 +4,6 @@ import json
 import os
 import signal
 
-import celery
 import pytest
 
 from tests.coord_celery.conftest import assert_no_overlap
@@ -13,15 +12,11 @@ from tests.coord_celery.processes import is_running
 from tests.support.tiers import more, slow
 from tests.support.waiting import TIMEOUT_S, until
 
-needs_disable_prefetch = pytest.mark.skipif(celery.VERSION < (5, 6), reason="worker_disable_prefetch needs Celery 5.6")
-
 
 @pytest.fixture
 def production_shop(make_shop):
     def make(broker, **changes):
         settings = production_settings(broker) | changes
-        if celery.VERSION < (5, 7):
-            settings.pop("coord_safe_redis", None)
         return make_shop(SHOP_SETTINGS=json.dumps(settings), SHOP_FLOW="1")
 
     return make
@@ -50,14 +45,11 @@ def assert_each_kind_of_task_runs_once(shop):
     assert [len(shop.runs_of(name)) for name in ("limit", "rate", "countdown")] == [3, 3, 1]
 
 
-@needs_disable_prefetch
 @pytest.mark.parametrize(
     "options", [more("-c 2"), slow("--autoscale 2,1"), slow("-c 2 -P threads"), slow("-c 2 -P gevent"), slow("-c 2 -P eventlet")]
 )
 def test_worker_on_redis_prefetches_nothing_and_runs_each_kind_of_task(production_shop, redis_client, options):
     """Three of the settings change the same channel of kombu, so one could undo another."""
-    if "gevent" in options and celery.VERSION < (5, 7):
-        pytest.skip("Celery 5.6 takes an idle gevent pool for full")
     shop = production_shop("Redis")
     gate = shop.gate()
     results = [shop.task("guarded").delay(f"busy-{number}", gate) for number in range(5)]
@@ -74,7 +66,6 @@ def test_worker_on_redis_prefetches_nothing_and_runs_each_kind_of_task(productio
     assert_each_kind_of_task_runs_once(shop)
 
 
-@needs_disable_prefetch
 @pytest.mark.slow
 def test_task_of_a_full_worker_on_redis_runs_again_after_a_kill(production_shop):
     shop = production_shop("Redis", coord_redeliver_after=10)

@@ -37,7 +37,7 @@ def ready_messages(rabbitmq, queue):
 def test_worker_warns_if_and_only_if_delayed_messages_stop_it(make_shop, rabbitmq, kind):
     stops = kind == "quorum with a direct exchange"
     if kind == "classic":
-        stops = rabbitmq.major >= 4 and kombu.VERSION >= (5, 7)
+        stops = rabbitmq.major >= 4
     shop = make_shop(SHOP_SETTINGS=json.dumps(SETTINGS[kind]), SHOP_FLOW="1")
     worker = shop.start_worker("-c", "1")
     assert (WARNING in worker.log.read_text()) == stops

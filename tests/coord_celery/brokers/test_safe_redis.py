@@ -12,8 +12,6 @@ from coord_celery.copies import HELD_PART
 
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.skipif(kombu.VERSION < (5, 7), reason="the setting needs kombu 5.7")
-
 
 @pytest.fixture
 def server(redis_socket):
@@ -133,12 +131,6 @@ def test_worker_does_not_wait_for_the_polling_interval_after_mingle(app, monkeyp
         SafeFetcher(connection.default_channel, HELD_PART).install(consumer.queues)
         consumer.consume()
         assert receive((connection, received), 1) == [sent.id]
-
-
-def test_too_old_kombu_release_is_refused_with_a_hint(app, monkeypatch):
-    monkeypatch.setattr(kombu, "VERSION", kombu.VERSION._replace(major=5, minor=6))
-    with app.connection_for_read() as connection, pytest.raises(ImproperlyConfigured, match=r"needs kombu 5\.7 .* update kombu"):
-        SafeFetcher(connection.default_channel, HELD_PART).install([])
 
 
 def test_kombu_that_has_changed_is_refused_with_a_hint(app, monkeypatch):

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from unittest import mock
 from uuid import uuid4
 
-import kombu
 import pytest
 import redis
 from coord_celery.adapter import redis_sentinel
@@ -34,7 +33,7 @@ def sentinel(servers):
 
 
 def test_singleton_tasks_and_beat_deduplication_work_with_redis_sentinel(tmp_path, sentinel, redis_socket, cluster):
-    settings = {"broker_transport_options": {"master_name": "shop"}, "coord_safe_redis": kombu.VERSION >= (5, 7)}
+    settings = {"broker_transport_options": {"master_name": "shop"}, "coord_safe_redis": True}
     shop = open_shop(tmp_path, sentinel, redis_socket, cluster, SHOP_SETTINGS=json.dumps(settings))
     try:
         shop.start_worker("-c", "1")

@@ -261,7 +261,6 @@ def test_receiver_reads_a_topic_that_was_created_again_from_its_start(app):
 
 
 def test_worker_records_the_event_that_it_sends():
-    """With every release of Celery: `scripts.versions lowest` runs this with the oldest one."""
     app = init_app(Celery("recorded", broker="memory://", set_as_current=False))
     app.coord_recorder = recorder = Mock(is_here=True, arrived=("this delivery", Details(key="7")))
     with app.connection_for_write() as connection:

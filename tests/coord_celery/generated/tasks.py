@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import kombu
 from celery import Celery, signals
 from celery.backends.redis import RedisBackend
 from coord_celery import CoordUnavailable, Limit, LimitedTask, LockLost, SingletonTask, init_app, limited_task, singleton_task
@@ -102,7 +101,7 @@ def make_app(seeds: list[int], directory: str, broker: str, results: str, coord_
         coord_lease_margin=1,
         coord_eager=True,
         # Otherwise Celery loses the message that a worker is taking from Redis when it is killed.
-        coord_safe_redis=setup.disaster == "kill" and setup.broker == "redis" and kombu.VERSION >= (5, 7),
+        coord_safe_redis=setup.disaster == "kill" and setup.broker == "redis",
     )
     app.subjects = {}
     for scenario in scenarios:

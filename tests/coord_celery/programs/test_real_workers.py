@@ -113,7 +113,7 @@ def test_programs_of_a_run_that_is_cut_short_end_before_its_release(shop, start,
 
 @pytest.mark.parametrize("end", ["revoke", slow("SIGKILL")])
 def test_programs_end_if_the_process_ends_in_a_hook_after_the_body(shop, start, end):
-    """A soft time limit is no such case: Celery 5.7 catches it there, and the task succeeds."""
+    """A soft time limit is no such case: Celery catches it there, and the task succeeds."""
     job = start(shop, "on_success")
     ENDS[end](job)
     assert job.running_at_release() == 0

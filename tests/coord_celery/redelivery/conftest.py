@@ -3,7 +3,6 @@
 import json
 from collections import namedtuple
 
-import kombu
 import pytest
 from coord_celery.messages import MESSAGE_ID_HEADER
 
@@ -12,7 +11,6 @@ from tests.support.redis_servers import RedisProcess
 from tests.support.waiting import until
 
 PERIOD_S = 10
-HAS_SAFE_REDIS = kombu.VERSION >= (5, 7)
 POOLS = ["prefork", "threads", "solo", "gevent", "eventlet"]
 
 Note = namedtuple("Note", "name worker at")

@@ -1,13 +1,10 @@
 """Real workers go on when Redis is full, restarts or freezes, and they keep their messages."""
 
-import celery
 import pytest
 from kombu import Exchange, Queue
 
-from tests.coord_celery.redelivery.conftest import HAS_SAFE_REDIS, PERIOD_S, POOLS, logged, names, send, wait_for
+from tests.coord_celery.redelivery.conftest import PERIOD_S, POOLS, logged, names, send, wait_for
 from tests.support.waiting import until
-
-needs_safe_redis = pytest.mark.skipif(not HAS_SAFE_REDIS, reason="coord_safe_redis needs kombu 5.7")
 
 FULL = "Redis is full"
 
@@ -22,7 +19,6 @@ def wait_refused(broker, count):
     until(lambda: refused() >= goal, "the worker keeps trying", poll_s=0.1)
 
 
-@needs_safe_redis
 @pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("pool", POOLS)
 @pytest.mark.parametrize("period_s", [PERIOD_S, None])
@@ -49,7 +45,6 @@ def test_worker_acknowledges_requeues_and_waits_while_redis_is_full(make_shop, b
     assert not logged(shop, "trying again") + logged(shop, "keeps trying") + logged(shop, "ERROR") + logged(shop, "CRITICAL")
 
 
-@needs_safe_redis
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_worker_stops_starts_and_reconnects_while_redis_is_full(make_shop, broker, pool):
@@ -80,7 +75,6 @@ def test_worker_stops_starts_and_reconnects_while_redis_is_full(make_shop, broke
     assert not logged(shop, "Frequent restarts")
 
 
-@needs_safe_redis
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", POOLS)
 def test_worker_continues_if_a_full_redis_refuses_results_and_replies(make_shop, broker, pool):
@@ -111,11 +105,9 @@ def test_worker_continues_if_a_full_redis_refuses_results_and_replies(make_shop,
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 @pytest.mark.parametrize("has_settings", [False, True])
 def test_running_tasks_acknowledge_and_requeue_after_a_restart(make_shop, broker, pool, has_settings):
-    if pool == "prefork" and celery.VERSION < (5, 6):
-        pytest.skip("Celery 5.5 forgets the tasks of its pool processes")
     shop = make_shop(
         coord_redeliver_after=3600 if has_settings else None,
-        coord_safe_redis=has_settings and HAS_SAFE_REDIS,
+        coord_safe_redis=has_settings,
         task_default_exchange="media",
         task_default_exchange_type="topic",
         task_default_routing_key="video.*",
@@ -138,7 +130,6 @@ def test_running_tasks_acknowledge_and_requeue_after_a_restart(make_shop, broker
     assert worker.process.poll() is None
 
 
-@needs_safe_redis
 @pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_task_runs_again_if_a_full_redis_has_refused_its_retry_or_its_next_step(make_shop, broker, pool):
@@ -158,7 +149,7 @@ def test_task_runs_again_if_a_full_redis_has_refused_its_retry_or_its_next_step(
 
 @pytest.mark.slow
 def test_task_stays_failed_if_another_redis_is_full(make_shop, broker):
-    shop = make_shop(coord_safe_redis=HAS_SAFE_REDIS)
+    shop = make_shop(coord_safe_redis=True)
     shop.start_worker("-c", "1")
     send(shop, "blaming", "blaming")
     wait_for(shop, "end", "blaming")
@@ -167,7 +158,6 @@ def test_task_stays_failed_if_another_redis_is_full(make_shop, broker):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(celery.VERSION < (5, 6), reason="Celery 5.5 forgets the tasks of its pool processes")
 def test_task_runs_again_if_it_could_not_publish_during_a_restart(make_shop, broker):
     shop = make_shop(coord_redeliver_after=None)
     shop.start_worker("-c", "5")
@@ -182,7 +172,6 @@ def test_task_runs_again_if_it_could_not_publish_during_a_restart(make_shop, bro
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(celery.VERSION < (5, 6), reason="Celery 5.5 forgets the tasks of its pool processes")
 def test_task_runs_again_if_it_could_not_store_its_result_during_a_restart(make_shop, broker):
     no_retries = {"retry_policy": {"max_retries": 0}}
     shop = make_shop(coord_redeliver_after=None, result_backend=broker.url, result_backend_transport_options=no_retries)
@@ -217,7 +206,7 @@ def test_guarded_tasks_run_once_if_kombu_restores_them_while_they_run(make_shop,
     for task in ("limited_late", "singleton"):
         send(shop, task, task, gate)
     wait_for(shop, "start", "limited_late", "singleton")
-    # Another worker gets the copies: after a reconnect, Celery 5.5 would give them to its busy processes.
+    # Another worker gets the copies.
     shop.app.control.cancel_consumer(shop.app.conf.task_default_queue, reply=True, limit=1, timeout=60)
     shop.start_worker("-c", "1")
     broker.client.client_kill_filter(_type="pubsub")
@@ -230,7 +219,7 @@ def test_guarded_tasks_run_once_if_kombu_restores_them_while_they_run(make_shop,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_safe", sorted({False, HAS_SAFE_REDIS}))
+@pytest.mark.parametrize("is_safe", [False, True])
 @pytest.mark.parametrize(("task", "runs"), [("late", 1), ("requeued", 2)])
 @pytest.mark.parametrize(("until_logged", "visibility_s"), [("has failed, trying again", 3600), ("Couldn't", 40)])
 def test_worker_continues_after_redis_was_frozen_for_longer_than_its_timeout(

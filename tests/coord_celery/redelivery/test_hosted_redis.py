@@ -25,14 +25,12 @@ from coord_celery.task_message import publish_again
 from kombu import Connection, Consumer, Producer, Queue
 from kombu.exceptions import OperationalError
 
-from tests.coord_celery.redelivery.conftest import HAS_SAFE_REDIS, logged, names, send, wait_for
+from tests.coord_celery.redelivery.conftest import logged, names, send, wait_for
 from tests.coord_celery.relay import Relay
 from tests.coord_celery.shop import make_app
 from tests.support.redis_servers import HOST, RedisProcess
 from tests.support.tiers import more, slow
 from tests.support.waiting import TIMEOUT_S, until
-
-needs_safe_redis = pytest.mark.skipif(not HAS_SAFE_REDIS, reason="coord_safe_redis needs kombu 5.7")
 
 
 class Hosted:
@@ -95,7 +93,6 @@ def full_worker(channel, monkeypatch):
     return messages
 
 
-@needs_safe_redis
 @pytest.mark.parametrize("fault", ["closed", "silent", "killed"])
 def test_worker_takes_a_message_although_its_idle_connection_was_dropped(hosted, channel, full_worker, monkeypatch, fault):
     monkeypatch.setattr(redis_fetching, "PING_TIMEOUT_S", 0.01)
@@ -105,7 +102,6 @@ def test_worker_takes_a_message_although_its_idle_connection_was_dropped(hosted,
     assert list(channel.connection.cycle.fds) == [channel.client.connection._sock.fileno()]
 
 
-@needs_safe_redis
 def test_idle_connection_that_redis_closes_just_before_the_next_request_raises_nothing(hosted, channel, full_worker):
     hosted.break_connections("killed")
     (fileno,) = channel.connection.cycle.fds
@@ -115,7 +111,6 @@ def test_idle_connection_that_redis_closes_just_before_the_next_request_raises_n
     assert len(full_worker) == 2
 
 
-@needs_safe_redis
 def test_full_worker_stops_polling_a_connection_that_redis_has_closed(hosted, channel, full_worker):
     """With eventlet, the closed socket would end the worker."""
     channel.basic_qos(prefetch_count=1)
@@ -124,7 +119,6 @@ def test_full_worker_stops_polling_a_connection_that_redis_has_closed(hosted, ch
     assert not channel.connection.cycle.fds
 
 
-@needs_safe_redis
 def test_worker_that_was_busy_during_a_failover_still_gets_readonly(hosted, channel, full_worker, monkeypatch):
     """That ends the worker.  Otherwise its result backend would stay on the former primary, and store no result any more."""
     monkeypatch.setattr(redis_fetching, "PING_TIMEOUT_S", 60)
@@ -133,7 +127,6 @@ def test_worker_that_was_busy_during_a_failover_still_gets_readonly(hosted, chan
         channel.connection.client.drain_events(timeout=60)
 
 
-@needs_safe_redis
 @pytest.mark.parametrize(
     ("pool", "fault"),
     [
@@ -170,7 +163,7 @@ def test_running_task_is_not_restored_after_the_idle_connections_of_a_full_worke
 
 
 @pytest.mark.parametrize("fault", ["closed", "failover"])
-@pytest.mark.parametrize("is_safe", [False, pytest.param(True, marks=needs_safe_redis)])
+@pytest.mark.parametrize("is_safe", [False, True])
 @pytest.mark.parametrize(("action", "queued"), [("ack", 1), ("requeue", 2)])
 def test_acknowledgement_and_requeue_are_repeated_on_a_new_connection(hosted, channel, fault, is_safe, action, queued):
     if is_safe:

@@ -23,10 +23,6 @@ from coord_celery.redelivery.renewing import Renewer
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from kombu.exceptions import OperationalError
 
-from tests.coord_celery.redelivery.conftest import HAS_SAFE_REDIS
-
-pytestmark = pytest.mark.skipif(not HAS_SAFE_REDIS, reason="coord_safe_redis needs kombu 5.7")
-
 QUEUES = [Queue(name, Exchange("x", "topic"), f"{name}.*") for name in "abc"]
 PERIOD_S = 600
 

@@ -4,12 +4,11 @@ import os
 import signal
 import time
 
-import celery
 import pytest
 from coord_celery.copies import run_record_path
 
 from tests.coord_celery.earlier_release import environment_of
-from tests.coord_celery.redelivery.conftest import HAS_SAFE_REDIS, PERIOD_S, POOLS, logged, names, notes, send, wait_for
+from tests.coord_celery.redelivery.conftest import PERIOD_S, POOLS, logged, names, notes, send, wait_for
 from tests.support.cluster.releases import PREVIOUS_RELEASE_COMMIT, released
 from tests.support.dev_cluster import Dev
 from tests.support.waiting import until
@@ -23,7 +22,7 @@ def run_records(shop):
 
 @pytest.mark.more
 def test_messages_of_a_worker_that_is_killed_in_a_deploy_come_back_in_order(make_shop, broker):
-    shop = make_shop(transport={"global_keyprefix": "shop:"}, coord_safe_redis=HAS_SAFE_REDIS)
+    shop = make_shop(transport={"global_keyprefix": "shop:"}, coord_safe_redis=True)
     old = shop.start_worker("-c", "2")
     gate = shop.gate()
     send(shop, "early", "lost", gate)
@@ -61,7 +60,6 @@ def test_healthy_worker_keeps_its_messages_also_in_a_warm_shutdown(make_shop, br
     worker.process.terminate()
     time.sleep(1.5 * PERIOD_S)
     assert len(logged(shop, "] received")) == 2
-    # Kombu 5.5 looks for old messages only every 100 s.
     assert broker.client.zcount("unacked_index", time.time() - 8, "inf") == 2
 
     shop.open_gate(gate)
@@ -124,10 +122,7 @@ def test_each_task_runs_once_after_a_restart_of_redis(make_shop, broker, pool):
     assert logged(shop, f" {2 if pool == 'prefork' else 1} message(s)")
     shop.open_gate(gate)
     wait_for(shop, "end", "running", "prefetched", "countdown")
-    if pool == "prefork" and celery.VERSION < (5, 6):  # Celery never acknowledges the running task, so its timeout must pass
-        until(lambda: broker.client.zcount("unacked_index", 0, time.time() - 50) == 1, "its timeout is not restarted")
-    else:
-        broker.wait_empty()
+    broker.wait_empty()
     assert sorted(names(shop, "start")) == ["countdown", "prefetched", "running"]
 
 
@@ -199,7 +194,6 @@ def test_task_that_kills_its_workers_comes_back_three_times_although_it_waits_fo
 
 
 @pytest.mark.search
-@pytest.mark.skipif(not HAS_SAFE_REDIS, reason="coord_safe_redis needs kombu 5.7")
 def test_each_call_ends_and_only_those_of_killed_workers_run_again(make_shop, broker):
     shop = make_shop(coord_safe_redis=True, worker_prefetch_multiplier=4)
     calls = [str(number) for number in range(2000)]
@@ -268,7 +262,7 @@ def test_worker_without_a_timeout_warns_at_its_start(make_shop, broker, transpor
 
 @pytest.mark.more
 def test_discarded_messages_leave_the_lease(make_shop, broker):
-    shop = make_shop(coord_safe_redis=HAS_SAFE_REDIS)
+    shop = make_shop(coord_safe_redis=True)
     shop.start_worker("-c", "1")
     shop.app.control.revoke("revoked", reply=True, limit=1, timeout=60)
     send(shop, "late", "revoked", task_id="revoked")
@@ -287,7 +281,7 @@ def test_discarded_messages_leave_the_lease(make_shop, broker):
 @pytest.mark.slow
 @pytest.mark.parametrize("survivor", ["old", "new"])
 def test_workers_of_two_releases_restore_each_others_messages(make_shop, broker, tmp_path, survivor):
-    shop = make_shop(coord_safe_redis=HAS_SAFE_REDIS, worker_prefetch_multiplier=3)
+    shop = make_shop(coord_safe_redis=True, worker_prefetch_multiplier=3)
     old = released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old", "integrations/celery")
     environments = {"old": environment_of(shop, old.path), "new": shop.environment}
     gate = shop.gate()

@@ -361,7 +361,7 @@ def test_task_that_is_terminated_starts_no_cooldown(app):
 
 
 def test_bodies_of_two_chords_are_both_sent(app, declare):
-    """Celery 5.5 sends a body as it is here: frozen, and without the options of other callbacks."""
+    """A body is frozen, so other tasks know its id, even if it has none of the options of other callbacks."""
     sync = declare()
     bodies = [sync.si(7) for _ in range(2)]
     assert [body.freeze().id for body in bodies] == [body.delay().id for body in bodies]

@@ -1,7 +1,6 @@
 """Which calls have the same key."""
 
 import json
-import sys
 import threading
 import uuid
 from datetime import UTC, date, datetime
@@ -112,7 +111,6 @@ def test_key_function_can_return_a_non_string_id(number):
     assert key_of(number, key=lambda a: a) == key_of(number, key="{a}") == key_of(str(number), key=lambda a: a)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older Pythons evaluate annotations at once")
 def test_annotation_of_a_key_function_may_name_a_type_that_only_type_checkers_import():
     def by_name(b: Account) -> Key:  # noqa: F821
         return b

@@ -3,7 +3,6 @@
 import json
 from typing import Optional
 
-import celery
 import pytest
 from celery import Celery
 from coord_celery import SingletonTask, singleton_task
@@ -93,7 +92,6 @@ def test_invalid_model_raises_only_if_the_key_needs_the_model():
         declare("invalid model", "{order.id}").coord_key([{"id": "x"}], {})
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="older releases send no models")
 def test_key_can_be_computed_from_a_pydantic_model_instance():
     order = Order.model_validate(ORDER, context={"celery_app": app})
     for key in ("{order.id}", lambda order: str(order.id)):

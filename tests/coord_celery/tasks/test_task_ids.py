@@ -3,7 +3,6 @@
 import json
 import uuid
 
-import celery
 import pytest
 from celery import chain, states
 from coord_celery import Limit, limited_task, singleton_task, singleton_workflow
@@ -14,8 +13,6 @@ from coord_celery.running.unstarted import abandon
 
 from tests.coord_celery.queued import dispatch, lock_of, parked, request_of, run, run_next, take
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.skipif(celery.VERSION < (5, 7), reason="the result backends of older releases refuse a UUID")
 
 ID = uuid.UUID(int=7)
 

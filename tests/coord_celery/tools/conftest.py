@@ -9,7 +9,6 @@ import sys
 import uuid
 from pathlib import Path
 
-import celery
 import pytest
 from celery.result import AsyncResult
 
@@ -107,8 +106,6 @@ def make_depot(tmp_path, broker_url, redis_socket, cluster):
 
         def make(*, has_plugin=True, **changes):
             settings = production_settings("Redis" if broker_url.startswith("redis") else "RabbitMQ 3")
-            if celery.VERSION < (5, 7):
-                settings.pop("coord_safe_redis", None)
             settings |= {
                 "broker_url": broker_url,
                 "result_backend": f"redis+socket://{redis_socket}",

@@ -9,7 +9,6 @@ import re
 import signal
 from dataclasses import dataclass
 
-import celery
 import pytest
 from celery.bin import control
 from celery.bin.base import CLIContext
@@ -231,9 +230,7 @@ def test_commands_and_signals_work_as_without_the_plugin(make_depot, options):
         ("-c 2", "pool_grow 1"),
         ("--autoscale 2,1", "autoscale 3 1"),
         ("-c 2 -P eventlet", "pool_grow 1"),
-        pytest.param(
-            "-c 2 -P gevent", "pool_grow 1", marks=pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery reports the old size")
-        ),
+        ("-c 2 -P gevent", "pool_grow 1"),
     ],
 )
 def test_worker_uses_and_reports_the_new_size_of_its_pool(make_depot, options, command):

@@ -8,7 +8,6 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-import kombu
 import pytest
 
 from tests.coord_celery.conftest import assert_no_overlap
@@ -31,8 +30,6 @@ TASK = "in_turn_acknowledged_late"
     indirect=["broker_url"],
 )
 def test_queue_loses_and_repeats_no_task_whatever_is_killed(make_shop, broker_url, tasks, keys, kills):
-    if broker_url.startswith("redis") and kombu.VERSION < (5, 7):
-        pytest.skip("older releases can lose a message that they are just taking from Redis")
     # A killed worker's tasks wait until its session expires.  The other sessions must not expire, or their workers kill tasks.
     ttl = "10" if kills > 1 else "15"
     # Without `coord_safe_redis`, Celery can lose a message that a killed worker was just taking from Redis.

@@ -74,7 +74,7 @@ def test_event_loop_does_not_sleep_before_it_has_acknowledged(hub):
 @on_both_brokers
 @pytest.mark.parametrize("pool", ["solo", "threads"])
 def test_warm_shutdown_leaves_only_messages_that_have_not_run(shop, pool):
-    """The event loop has ended when a task of the pool `solo` does.  In Celery 5.5, the pool `threads` even starts tasks later."""
+    """The event loop has ended when a task of the pool `solo` does."""
     worker, gate = shop.start_worker("-P", pool, "-c", "1"), shop.gate()
     first, second = (shop.task("guarded").delay(key, gate).id for key in "ab")
     shop.run_of(first)

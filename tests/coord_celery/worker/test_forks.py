@@ -1,6 +1,5 @@
 """A process that is forked while another thread computes a cached property can use that property."""
 
-import functools
 import multiprocessing
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -49,7 +48,7 @@ def subclasses_of(base):
 def properties_with_locks():
     """Search all classes, so that the test notices a class that the plugin does not find."""
     attributes = [value for each in subclasses_of(object) for value in vars(each).values()]
-    properties = [each for each in attributes if issubclass(type(each), functools.cached_property) and hasattr(each, "lock")]
+    properties = [each for each in attributes if issubclass(type(each), cached_property)]
     return [each for each in properties if each.func.__module__.startswith(("celery.", "coord_celery.", "kombu.", __name__))]
 
 

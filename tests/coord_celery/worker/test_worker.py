@@ -4,7 +4,6 @@ import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
-import celery
 import pytest
 from amqp.exceptions import FrameSyntaxError
 from billiard.pool import SIG_SOFT_TIMEOUT
@@ -211,7 +210,6 @@ def test_task_frees_its_key_whatever_headers_a_tracing_tool_adds(shop, name):
     assert results[0].id != results[1].id
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="the option is new in Celery 5.7")
 def test_task_that_is_retried_because_its_process_was_lost_runs_again(shop, name):
     """`retry_on_worker_lost`: the main process publishes it, with the same task id."""
     gate = shop.gate()
@@ -224,7 +222,6 @@ def test_task_that_is_retried_because_its_process_was_lost_runs_again(shop, name
 
 
 @pytest.mark.more
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="the option is new in Celery 5.7")
 def test_task_that_kills_each_of_its_processes_fails_after_its_retries(shop, name):
     """`retry_on_worker_lost`, for example with too little memory.  With `reject_on_worker_lost`, it would run for ever."""
     task = shop.task("killed_each_time")

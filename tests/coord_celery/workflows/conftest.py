@@ -6,7 +6,7 @@ from tests.coord_celery.workflows.bench import Bench
 
 @pytest.fixture
 def bench(app, monkeypatch):
-    # Make the app current, as in a worker, because Celery 5.5 publishes some signatures with the current app.
+    # Make the app current, as in a worker.
     monkeypatch.setattr(_state._tls, "current_app", app)
     return Bench(app)
 

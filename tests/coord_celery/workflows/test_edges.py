@@ -1,6 +1,5 @@
 """Ordinary programs whose workflows must behave as their canvases do without the lock."""
 
-import celery
 import pytest
 from billiard.einfo import ExceptionInfo
 from celery import chain, chord, group, signals
@@ -112,7 +111,6 @@ def test_chord_gives_its_result_to_an_outer_chord(bench):
     assert result.get(timeout=60) == [[[[["a"], "b"], "c"], "d"], "e"]
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery loses this errback without a workflow, too")
 def test_errback_of_a_chord_is_called_if_a_task_follows_the_workflow(bench):
     step = bench.step
     canvas = chord([step("a", fails=True), step("b")], step("c")).on_error(step("cleanup").set(immutable=True))
@@ -176,7 +174,6 @@ def test_terminate_finds_a_step_that_shares_its_id_with_the_workflow_task(app, b
     assert terminated == [result.id]
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="older releases have no retry_on_worker_lost")
 def test_retry_of_a_killed_step_ends_the_run_in_a_worker_without_an_event_loop(app, bench, monkeypatch):
     """With a broker such as a database, a thread of the pool publishes the retry."""
     task = bench.tasks["plain"]

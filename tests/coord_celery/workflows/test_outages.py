@@ -3,7 +3,6 @@
 import contextlib
 from unittest.mock import Mock
 
-import celery
 import pytest
 from billiard.einfo import ExceptionInfo
 from celery import chord, group
@@ -75,7 +74,6 @@ def test_lock_is_freed_if_a_step_is_revoked_before_it_is_recorded(bench, jobs):
     assert not bench.lock.locked()
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="older releases report a failure")
 def test_lock_is_freed_if_a_member_is_killed_before_it_publishes_the_body(app, bench, jobs):
     task = bench.tasks["plain"]
     callbacks.prepare(task, defers_ack=False, observer=Mock())

@@ -3,7 +3,7 @@
 It knows nothing of locks, and imports nothing else of the plugin.  What it wraps, it wraps once, and `coord_celery/callbacks.py`
 says what the plugin does there.  An import contract and `tests/coord_celery/test_adapter.py` check this border.
 
-    releases.py          all internals that are used, the tested releases, and the check at a worker's start
+    releases.py          all internals that are used, the tested release, and the check at a worker's start
     signals.py           the signal handlers
     sending.py           the wrapper of `send_task`
     tracer.py            the wrapper of the tracer, which handles one message in the process that runs its task

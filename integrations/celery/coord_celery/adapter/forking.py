@@ -2,15 +2,17 @@
 
 kombu's `cached_property`, which Celery uses too, has one lock for all instances of a class, and takes it at each read.  A thread of
 the plugin holds such locks while it connects to the broker.  A child that is forked at that moment does not have this thread, so it
-would wait for ever in `delay`.  In Python 3.11, `functools.cached_property` has such a lock, too.
+would wait for ever in `delay`.
 """
 
 import os
 import sys
 from collections.abc import Iterator
-from functools import cache, cached_property
+from functools import cache
 
-_PACKAGES = ("celery.", "coord_celery.", "kombu.")
+from kombu.utils.objects import cached_property
+
+_PACKAGES = ("celery.", "kombu.")
 
 
 @cache
@@ -22,7 +24,7 @@ def renew_locks_after_forks() -> None:
 def _renew_locks() -> None:
     for owner in _with_subclasses(_classes_of_packages()):
         for attribute in vars(owner).values():
-            if issubclass(type(attribute), cached_property) and hasattr(attribute, "lock"):
+            if issubclass(type(attribute), cached_property):
                 attribute.lock = type(attribute.lock)()  # gevent and eventlet have another class of locks
 
 

@@ -48,7 +48,7 @@ def is_solo(worker: Any) -> bool:
 
 def is_forked(worker: Any) -> bool:
     """Return whether the processes of a prefork pool will be forks of the main process."""
-    if getattr(worker, "pool_start_method", "fork") != "fork":  # Celery 5.5 does not have this setting
+    if worker.pool_start_method != "fork":
         return False
     return billiard.get_start_method(allow_none=True) in (None, "fork")
 

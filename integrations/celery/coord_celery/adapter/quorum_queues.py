@@ -32,7 +32,7 @@ def has_fixed_prefetch_limit(consumer: Any) -> bool:
     """Return whether each message that the worker keeps until its ETA uses up a place of its prefetch limit.
 
     Celery raises the limit for each such message.  But RabbitMQ applies that to a running consumer only with global QoS, which is
-    off with quorum queues, and from kombu 5.7 with RabbitMQ 4.
+    off with quorum queues, and with RabbitMQ 4.
     """
     connection = consumer.connection
     if connection.transport.driver_type != "amqp":

@@ -26,7 +26,7 @@ def allow_spare_queue(control_step: Any, consumer: Any) -> None:
 def _new_consumer(node: Any, create: Callable[..., Any], consumer: Any, *args: Any, **options: Any) -> Any:
     try:
         return create(*args, **options)
-    except NotFound, ResourceLocked:  # the second is for an exclusive queue, which Celery uses from 5.7 on
+    except NotFound, ResourceLocked:  # the second, because Celery's queue is exclusive
         is_first_connection = consumer.restart_count == 0
         if is_first_connection:  # another worker may have the same name
             raise

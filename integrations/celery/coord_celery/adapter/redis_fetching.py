@@ -88,12 +88,7 @@ class SafeFetcher:
         self._next_restore_s = 0.0
 
     def install(self, queues: Sequence[Any]) -> None:
-        """Raises `ImproperlyConfigured` if kombu is too old, or if Redis lacks the command or allows no scripts."""
-        if kombu.VERSION < (5, 7):
-            raise ImproperlyConfigured(
-                f"coord_safe_redis needs kombu 5.7 or newer, and this is {kombu.__version__}; "
-                "update kombu and Celery, or remove the setting"
-            )
+        """Raises `ImproperlyConfigured` if kombu lacks an internal, or if Redis lacks the command or allows no scripts."""
         transport = self._channel.connection
         missing = [name for name in _REQUIRED_ATTRIBUTES if not hasattr(self._channel, name)]
         missing += [name for name in _REQUIRED_OF_POLLER if not hasattr(transport.cycle, name)]

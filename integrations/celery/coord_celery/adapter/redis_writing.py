@@ -64,7 +64,7 @@ def write_messages_with(connection: Any, writer: Writer) -> None:
 class _Channel:
     """Replaces the methods of kombu's Redis channel that write a message to a queue, or to a fanout exchange.
 
-    Kombu's own methods choose the commands.  They get a `_CommandCollector` as their connection, which works with all releases.
+    Kombu's own methods choose the commands.  They get a `_CommandCollector` as their connection.
     """
 
     writer: Writer

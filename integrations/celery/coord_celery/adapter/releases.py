@@ -1,10 +1,9 @@
-"""The internals of Celery and kombu that the plugin uses, and the releases with which it was tested.
+"""The internals of Celery and kombu that the plugin uses, and the release with which it was tested.
 
 A new release can change them without notice.  So a worker checks at its start that those are there which it needs.
 """
 
 import logging
-import re
 from collections.abc import Iterable
 from importlib import import_module
 from operator import attrgetter
@@ -16,8 +15,8 @@ from celery.exceptions import ImproperlyConfigured
 
 logger = logging.getLogger("coord.celery")
 
-#: The oldest and the newest release of Celery and of kombu with which the tests have run.
-OLDEST, NEWEST = (5, 5), (5, 7)
+#: The minor release of Celery and of kombu with which the tests have run.
+TESTED = "5.7"
 
 # Each name is "module:attribute", or "app:attribute" for an attribute of the app.
 
@@ -30,8 +29,10 @@ OF_WORKERS = (
     "app:control_cls",
     "celery._state:default_app",
     "celery.app.task:Task.__trace__",
+    "celery.app.task:Task._dump_pydantic_arguments",
     "celery.app.task:Task.on_replace",
     "celery.app.trace:build_tracer",
+    "celery.app.trace:get_actual_ignore_result",
     "celery.app.trace:trace_ok_t.info",
     "celery.app.trace:trace_ok_t.retval",
     "celery.app.trace:trace_ok_t.runtime",
@@ -114,7 +115,7 @@ def check_worker(app: Celery) -> None:
         driver_type = connection.get_transport_cls().driver_type
     of_broker = {"redis": OF_WORKERS_WITH_REDIS, "amqp": OF_RABBITMQ}.get(driver_type, ())
     require(app, (*OF_WORKERS, *of_broker))
-    if not all(OLDEST <= _minor_release(library.__version__) <= NEWEST for library in (celery, kombu)):
+    if not all(library.__version__.startswith(f"{TESTED}.") for library in (celery, kombu)):
         logger.warning("coord_celery has found all that it needs, but it was not tested with these releases: %s", _advice())
 
 
@@ -138,10 +139,5 @@ def _exists(app: Celery, name: str) -> bool:
     return True
 
 
-def _minor_release(version: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", version)[:2]))
-
-
 def _advice() -> str:
-    tested = " to ".join(f"{major}.{minor}" for major, minor in (OLDEST, NEWEST))
-    return f"this is Celery {celery.__version__} with kombu {kombu.__version__}; upgrade coord, or use Celery and kombu {tested}"
+    return f"this is Celery {celery.__version__} with kombu {kombu.__version__}; upgrade coord, or use Celery and kombu {TESTED}"

@@ -84,9 +84,6 @@ class Recording(Protocol):
     def failed(self, error: BaseException, details: Any) -> None:
         """The task has ended without success.  Celery may have sent no event for that."""
 
-    def timed_out(self, timeout: float) -> None:
-        """The task has reached its hard time limit."""
-
 
 class Observation(Protocol):
     """An observer's view of one request.  It may be told of several ends, of which the first one counts."""
@@ -116,8 +113,8 @@ class Duties:
     record: Callable[[Any], Recording | None] | None = None
     #: Is called with the task's name and the fields of each new request.  Returns the observer's view of it.
     observe: Callable[[str, dict[str, Any]], Observation] | None = None
-    #: Is called with the request if its pool process is lost after it has stored SUCCESS.  Celery 5.7 sends no signal then.  This
-    #: alone is no reason to change the `Request` of a plain task.
+    #: Is called with the request if its pool process is lost after it has stored SUCCESS.  Celery sends no signal then.  This alone
+    #: is no reason to change the `Request` of a plain task.
     lost_after_success: Callable[[Any], None] | None = field(default=None, compare=False)
     #: Is called for a task whose pool process is lost, with its name and id, the pid, and when the process has accepted it.
     #: Returns the text of the task's error; None to keep Celery's.
@@ -233,8 +230,6 @@ class CoordRequest:
         if self._observation is not None and not soft:
             self._observation.ended(TimeLimitExceeded(timeout), None)
         super().on_timeout(soft, timeout)  # type: ignore[misc]
-        if self._recording is not None and not soft:
-            self._recording.timed_out(timeout)
 
     def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
         """Acknowledge, because the pool process may be dead.  After a cold shutdown the message goes back to the broker instead."""
@@ -373,11 +368,6 @@ def acknowledge_soon(name: str, hub: Any) -> None:
 def was_given_to_pool(request: Any) -> bool:
     """Return whether the request no longer waits for its ETA, or for Celery's rate limit."""
     return request._apply_result is not None
-
-
-def is_result_awaited(request: Any) -> bool:
-    """Prefork pool: return whether the pool will report the task's end.  Celery 5.5 forgets all tasks with a lost connection."""
-    return was_given_to_pool(request) and request._apply_result() is not None
 
 
 def has_started(request: Any) -> bool:

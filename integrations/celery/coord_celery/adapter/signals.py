@@ -103,5 +103,5 @@ def is_success_handled(task: Task) -> bool:
 
 
 def _is_given_back(task: Task, error: BaseException | None) -> bool:
-    """Return whether this is a time limit after which Celery 5.7 reports a failure, and then gives the message back."""
-    return isinstance(error, TimeLimitExceeded) and task.acks_late and not getattr(task, "acks_on_timeout", True)
+    """Return whether this is a time limit after which Celery reports a failure, and then gives the message back."""
+    return isinstance(error, TimeLimitExceeded) and task.acks_late and not task.acks_on_timeout

@@ -38,8 +38,8 @@ def _on_replace(task: Task, patched: Callable[[Any], Any] | None, on_replace: Ca
 
 
 def as_sent(task: Task, args: Any, kwargs: Any) -> Arguments:
-    """Return the arguments of a call with dicts for pydantic's models, if Celery sends them so.  It does from release 5.7 on."""
-    dump = getattr(task, "_dump_pydantic_arguments", None)
+    """Return the arguments of a call with dicts for pydantic's models, as Celery sends them."""
+    dump = task._dump_pydantic_arguments  # None without `pydantic=True`
     arguments: Arguments = (args, kwargs) if dump is None else dump(args, kwargs)
     return arguments
 

@@ -53,9 +53,8 @@ def substitute_tracer(task: Task, body: Callable[[Task], NoReturn], **attributes
 
 
 def ignores_result(task: Task, request: Any) -> bool:
-    """Return whether the tracer stores no result for this call.  Older releases of Celery ignore the call's own option."""
-    of_call = getattr(trace, "get_actual_ignore_result", None)
-    return bool(task.ignore_result if of_call is None else of_call(task, request))
+    """Return whether the tracer stores no result for this call.  The call's own option overrides the task's."""
+    return bool(trace.get_actual_ignore_result(task, request))
 
 
 # --- The outcome ------------------------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from typing import Annotated, Any
 from uuid import NAMESPACE_URL, uuid5
 
 import msgspec
-from celery.schedules import BaseSchedule, crontab, schedstate, solar
+from celery.schedules import BaseSchedule, crontab, schedstate
 from celery.schedules import schedule as IntervalSchedule
 
 #: What to do with missed due times: see `open_due_times`.
@@ -144,9 +144,7 @@ def due_after(schedule: Any, after_ms: int) -> int:
         return _bounded_due_after(schedule, after_ms)
     if _is_fold_aware_crontab(schedule):
         return milliseconds(_crontab_due_after(schedule, moment(after_ms)))
-    # Celery 5.6 evaluates a crontab in the time zone of this value.  But a solar schedule needs UTC, or it would be an hour off
-    # when clocks change.
-    after = moment(after_ms).astimezone(UTC if isinstance(schedule, solar) else schedule.tz)
+    after = moment(after_ms).astimezone(schedule.tz)
     kept, schedule.nowfun = schedule.nowfun, lambda: after
     try:
         left: timedelta | None = schedule.remaining_estimate(after)

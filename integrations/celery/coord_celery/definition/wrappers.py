@@ -8,7 +8,6 @@ Rule: what is not understood is reported as unknown, never guessed.  `parameters
 """
 
 import ast
-import contextlib
 import functools
 import inspect
 import linecache
@@ -22,8 +21,6 @@ _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 #: The target of a call, and its positional arguments.
 type _Call = tuple[Any, list[ast.expr]]
-
-_PARSE_ATTEMPTS = 20
 
 _VARIADIC = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
 
@@ -238,7 +235,7 @@ def _find_function_ast(function: FunctionType) -> _Definition | None:
 def _definition_of_code(code: CodeType, file: str) -> _Definition | None:
     """Return the source of a function; None if there is none, or if it is ambiguous."""
     try:
-        tree = _parse("".join(linecache.getlines(file)))
+        tree = ast.parse("".join(linecache.getlines(file)))
     except SyntaxError, ValueError:
         return None
 
@@ -262,14 +259,6 @@ def _is_source_of(definition: _Definition, code: CodeType) -> bool:
     variadic_count = (code.co_flags & _VARIADIC).bit_count()
     parameter_count = code.co_argcount + code.co_kwonlyargcount + variadic_count
     return _parameter_names(definition) == set(code.co_varnames[:parameter_count])
-
-
-def _parse(source: str) -> ast.Module:
-    """Parse with retries, because Python 3.11 raises SystemError if another thread parses at the same time."""
-    for _ in range(_PARSE_ATTEMPTS - 1):
-        with contextlib.suppress(SystemError):
-            return ast.parse(source)
-    return ast.parse(source)
 
 
 def _parameter_names(definition: _Definition) -> set[str]:

@@ -99,7 +99,7 @@ class _AsyncioState(NamedTuple):
     """The running loop of a thread, its running task, and its hooks for async generators."""
 
     loop: asyncio.AbstractEventLoop | None
-    #: From Python 3.14 on, a thread has one running task, and not one for each loop.
+    #: A thread has one running task, and not one for each loop.
     task: asyncio.Task[Any] | None
     hooks: tuple[Any, ...]
 

@@ -16,7 +16,6 @@ from typing import Any
 from uuid import uuid4
 
 from celery.events import Event as new_event
-from celery.exceptions import TimeLimitExceeded
 from celery.utils.saferepr import saferepr
 from msgspec.structs import replace
 
@@ -31,7 +30,7 @@ from coord_celery.paths import WORKFLOW_TASK, resource_at
 from coord_celery.setting_names import with_real_names
 from coord_celery.stamps import call_in
 from coord_core import AsyncClient, OutgoingMessage, errors
-from coord_core.system.greenlets import Hub, Thread, current_hub, patched_by, start_thread
+from coord_core.system.greenlets import Hub, Thread, current_hub, start_thread
 from coord_core.system.thread_loop import new_loop
 
 logger = logging.getLogger("coord.celery")
@@ -211,11 +210,6 @@ class Recording:
         if type == _REVOKED:  # workers of all releases record the registered name in this event
             name = self._task.name
         return {"name": name, **details.field()}
-
-    def timed_out(self, timeout: float) -> None:
-        # After a hard time limit, the gevent pool does not call `on_failure`, and Celery 5.5 sends no event.
-        if patched_by():
-            self.failed(TimeLimitExceeded(timeout), None)
 
     def failed(self, error: BaseException, details: Details | None) -> None:
         """Record the end if Celery has sent no event for it, as for `Ignore`.  Otherwise the task would seem to run for ever."""

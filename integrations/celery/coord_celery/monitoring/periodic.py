@@ -452,7 +452,7 @@ def _check_changed_entries(schedule: Schedule, active: Sequence[EntryState], nam
 def _check_second_beat(schedule: Schedule, active: Sequence[EntryState], snapshot: Snapshot) -> Iterator[Problem]:
     """Warn if a beat that is not coord's also publishes the task of an entry.
 
-    That beat is noticed only if it marks its messages, as django-celery-beat and newer releases of Celery's beat do.
+    That beat is noticed only if it marks its messages, as django-celery-beat and Celery's beat do.
     """
     names = [state.entry.name for state in active if _has_second_beat(state, snapshot)]
     if names:

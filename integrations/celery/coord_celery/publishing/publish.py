@@ -93,7 +93,7 @@ PREPARE_OPTION = "coord_prepares"
 #: True while `GuardedTask.apply_async` runs.
 is_in_apply_async = ContextVar("is_in_apply_async", default=False)
 
-#: Options that are only used for members of a canvas and for callbacks.  In Celery 5.5, a chord's body has only `reply_to`.
+#: Options that are only used for members of a canvas and for callbacks.  A frozen signature may have only `reply_to`.
 _CANVAS_OPTIONS = ("group_id", "chord", "chain", "root_id", "parent_id", "reply_to")
 
 #: How long to wait until a finished task has released its lock, in seconds.  That takes milliseconds, unless the worker dies or the

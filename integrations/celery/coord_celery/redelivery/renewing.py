@@ -21,7 +21,7 @@ from coord_celery.adapter.redis_faults import is_abandoned
 from coord_celery.adapter.redis_full import is_full, warn_full
 from coord_celery.adapter.redis_leases import BATCH_MESSAGES_MAX, Lease, LeaseStore, is_broadcast
 from coord_celery.adapter.redis_scripts import taken_at
-from coord_celery.adapter.request import has_started, is_result_awaited, is_running, was_given_to_pool
+from coord_celery.adapter.request import has_started, is_running, was_given_to_pool
 from coord_celery.connections import TIMEOUT_S
 from coord_celery.messages import RECEIVED, REDELIVERIES_HEADER
 from coord_celery.pool.shared_state import Renewals
@@ -222,7 +222,7 @@ class Renewer:
         if is_abandoned(request.message):
             return False
         if delivery.has_lost_connection and self._pool is Pool.PROCESSES:
-            return is_running(request) and is_result_awaited(request)
+            return is_running(request)
         if is_running(request):
             return True
         if request.acknowledged:  # the event loop has yet to send the acknowledgement, or it was lost with the connection

@@ -101,7 +101,7 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
 
 def _trace_and_propagate_failure(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request: dict[str, Any]) -> Any:
     """Call the tracer, and pass a failure on.  `task_postrun` would miss those that Celery finds later, such as a hook's error."""
-    chain = list(request.get("chain") or ())  # Celery 5.5 removes the next task before it tries to publish it
+    chain = request.get("chain")
     body = args[1] if task.name == CHORD_UNLOCK else request.get("chord")
 
     def has_ended(error: BaseException | None) -> None:
