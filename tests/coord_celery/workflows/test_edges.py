@@ -3,7 +3,7 @@
 import pytest
 from billiard.einfo import ExceptionInfo
 from celery import chain, chord, group, signals
-from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.exceptions import ChordError, TimeLimitExceeded, WorkerLostError
 from celery.worker import state
 from celery.worker.control import Panel
 from coord_celery.adapter.revoking import wrap_received_commands
@@ -124,6 +124,23 @@ def test_callbacks_linked_to_the_chain_and_to_the_whole_workflow_each_run_once(b
     nightly((step("a") | step("b")).set(link=step("inside"))).apply_async(link=step("after"))
     bench.work()
     assert sorted((each.name, each.token is not None) for each in bench.ran) == [("a", 1), ("after", 0), ("b", 1), ("inside", 1)]
+
+
+def test_callback_runs_after_the_whole_body_of_the_last_chord(bench):
+    step = bench.step
+    nightly(chord([step("a"), step("b")], step("c") | step("d"))).apply_async(link=step("after"))
+    bench.work()
+    assert bench.names() == ["a", "b", "c", "d", "after"]
+
+
+@pytest.mark.parametrize("kind", ["group", "chord"])
+def test_error_of_a_member_reaches_the_call_through_a_body_with_several_tasks(bench, kind):
+    step = bench.step
+    members = [step("c"), step("d")]
+    body = group(members) if kind == "group" else chord(members, step("e"))
+    result = nightly(chord([step("a", fails=True), step("b")], body)).delay()
+    bench.work()
+    assert (result.state, type(result.result)) == ("FAILURE", ChordError)
 
 
 def test_chain_needs_no_result_backend(app, request):

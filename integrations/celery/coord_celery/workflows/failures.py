@@ -4,8 +4,7 @@ The call has the result of the last task.  The caller of a plain chain also chec
 caller of a workflow does not know them.  Celery passes a step's error on to the last task, except:
 
 - if the step is revoked, unknown, or ignores its result;
-- in Celery 5.5, into the body of a later chord, from a chord's member further than to a body that is one task, and to the next
-  task if that cannot be published.
+- from a chord's member into a body that is a group or another chord.
 """
 
 import contextlib

@@ -193,7 +193,7 @@ def _publish(starter: Starter, run: WorkflowRun, plain: dict[str, Any]) -> Any:
         steps |= starter.app.tasks["celery.accumulate"].s(index=0).set(**route)
     if isinstance(steps, chord):
         steps = chain(steps)  # otherwise `replace` can lose the chord's errbacks, or the chord that the call is a member of
-    # In Celery 5.5, `replace` calls the callbacks of a chain twice.
+    # Link the callbacks here: if the body of the last chord is a chain, `replace` would call them before that chain has ended.
     last: Any = last_of(steps)
     for callback in [*maybe_list(steps.options.pop("link", None) or []), *maybe_list(request.callbacks or [])]:
         last.link(callback)
