@@ -1,4 +1,4 @@
-"""An app that every release can run, for `test_rolling_deploy.py`.  As a program, it publishes calls and prints their task ids."""
+"""An app that both releases run, for `test_rolling_deploy.py`.  As a program, it publishes calls and prints their task ids."""
 
 import json
 import os
@@ -27,16 +27,8 @@ book = singleton_task(app, name="book", scope="running", **common)(work)
 sync = singleton_task(app, name="sync", **common)(work)
 render = singleton_task(app, name="render", on_duplicate="replace", **common)(work)
 fetch = limited_task(app, name="fetch", limit=1, **common)(work)
-# Only the newer release has `Limit`, so the new options are used only after the deploy.
-is_new = hasattr(coord_celery, "Limit")
-pull = singleton_task(app, name="pull", **common, **({"limits": [coord_celery.Limit("repository", limit=1)]} if is_new else {}))(
-    work
-)
-save = singleton_task(app, name="save", **common, **({"debounce": 1} if is_new else {}))(work)
 
-if __name__ == "__main__" and sys.argv[1] == "new options":
-    print(json.dumps([result.id for result in (pull.delay("pull"), save.delay("replaced"), save.delay("last"))]))
-elif __name__ == "__main__":
+if __name__ == "__main__":
     when = sys.argv[1]
     results = [
         book.delay(f"{when} 1"),

@@ -1,4 +1,4 @@
-"""An app that release 0.4.0 can run, with each way to wait, for `test_deploy_with_waiting_tasks.py`.
+"""An app that both releases run, with each way to wait, for `test_deploy_with_waiting_tasks.py`.
 
 As a program, it publishes a batch of calls, and prints their task ids by their texts.
 """

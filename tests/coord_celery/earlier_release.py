@@ -1,4 +1,4 @@
-"""The environment for processes of an earlier release."""
+"""The environment for processes of the previous release, or of this one."""
 
 import os
 import sys

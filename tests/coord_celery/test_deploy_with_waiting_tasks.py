@@ -1,6 +1,6 @@
-"""A rolling deploy from release 0.4.0, whose workers schedule waiting tasks themselves, while tasks wait.
+"""A rolling deploy from the previous release, while tasks wait.
 
-Workers of both releases exclude each other, and run each other's waiting tasks.  One variant deploys from the previous release.
+Workers of both releases exclude each other, and run each other's waiting tasks.
 """
 
 import contextlib
@@ -16,7 +16,6 @@ from types import SimpleNamespace
 import pytest
 from coord_celery.paths import app_path, lock_path, permits_path, task_ids_of
 
-from coord_core.machine import VERSION_MAX
 from tests.coord_celery.earlier_release import environment_of
 from tests.coord_celery.processes import children_of
 from tests.support.cluster.nodes import Nodes
@@ -32,7 +31,6 @@ SINGLETONS = TASKS[:5]
 #: The tasks that share a lock or a limit, and how many of them may run at a time.
 LIMITS = {**{(name,): 1 for name in (*SINGLETONS, "push")}, ("fetch",): 2, ("pull", "push"): 2, ("ping",): 3}
 RATE = 4
-COMMITS = {"0.4.0": "15949e20", "previous": PREVIOUS_RELEASE_COMMIT}
 
 
 class Deploy:
@@ -125,20 +123,15 @@ class Deploy:
 
 @pytest.fixture
 def old(tmp_path):
-    return released(COMMITS["0.4.0"], tmp_path / "old", "integrations/celery")
+    return released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old", "integrations/celery")
 
 
 @pytest.mark.parametrize(
-    ("old_release", "dispatcher", "runners", "broker_url"),
-    [
-        *(("0.4.0", dispatcher, runners, "redis") for dispatcher in ("old", "new") for runners in ("old", "new", "old new")),
-        ("0.4.0", "new", "old new", "rabbitmq"),
-        ("previous", "new", "old new", "redis"),
-    ],
+    ("dispatcher", "runners", "broker_url"),
+    [("old", "new", "redis"), ("new", "old", "redis"), ("new", "old new", "redis"), ("old", "old new", "rabbitmq")],
     indirect=["broker_url"],
 )
-def test_workers_run_the_waiting_tasks_of_both_releases(shop, tmp_path, old_release, dispatcher, runners):
-    old = released(COMMITS[old_release], tmp_path / "old", "integrations/celery")
+def test_workers_run_the_waiting_tasks_of_both_releases(shop, old, dispatcher, runners):
     deploy, runners = Deploy(shop, old), runners.split()
     with deploy.dispatcher(dispatcher), contextlib.ExitStack() as workers:
         with deploy.all_limits_held():
@@ -150,11 +143,8 @@ def test_workers_run_the_waiting_tasks_of_both_releases(shop, tmp_path, old_rele
                 workers.enter_context(deploy.worker(release, "-c", "3"))
             began = time.time()
         deploy.wait_served()
-        if dispatcher == "old":  # a new dispatcher gives turns out of order when it sees the deploy
-            assert deploy.ran("book") == [f"book {release} {number}" for release in ("old", "new") for number in (1, 2, 3)]
+        assert deploy.ran("book") == [f"book {release} {number}" for release in ("old", "new") for number in (1, 2, 3)]
         assert deploy.ran("sync")
-        if old_release == "0.4.0":  # in later releases, the first call still waits and stands for the later ones
-            assert [text for text in deploy.ran("sync") if text.startswith("sync new")], "the later calls need a later run"
         # The waiting tasks of these calls mix with each other, and with new calls.
         for release in ("new", "old"):
             deploy.publish(release, f"later-{release}", *TASKS)
@@ -217,24 +207,19 @@ def old_node(old, tmp_path):
         yield nodes
 
 
-def test_new_worker_on_old_nodes_loses_no_task_and_runs_them_after_the_upgrade(old, old_node, make_shop):
-    """It sends each message back to the broker.  A task that an old worker has parked keeps its turn meanwhile."""
+def test_tasks_that_wait_in_an_old_node_run_after_its_upgrade(old, old_node, make_shop):
     nodes = old_node
     shop = make_shop(cluster=SimpleNamespace(url=nodes.url().partition("?")[0]), url=nodes.url())
     deploy, names = Deploy(shop, old), [name for name in TASKS if name != "tick"]
-    with deploy.all_limits_held(), deploy.worker("old"):
-        deploy.publish("old", "old", *names).get(timeout=90)
-    with deploy.worker("new", "-c", "2") as worker:
-        deploy.publish("new", "new", *TASKS).get(timeout=90)
-        for text in ("book old 1", "push old 1", "book new 3", "tick new 3"):
-            until(lambda: "upgrade the nodes first" in str(deploy.results[text].info), f"{text} says why it waits")  # noqa: B023
-            assert deploy.results[text].state == "WAITING"
-        assert "upgrade the nodes first" in worker.log.read_text()
-        assert deploy.ran() == []
-        assert {deploy.results[f"book old {number}"].id for number in (2, 3)} <= deploy.parked()
-        nodes.stop("n1")
-        del nodes.commands["n1"]
-        nodes.start("n1")
-        until(lambda: (status := nodes.status()["n1"]) and status.machine_version == VERSION_MAX, "the new version")
+    with contextlib.ExitStack() as workers:
+        with deploy.all_limits_held():
+            with deploy.worker("old"):
+                deploy.publish("old", "old", *names).get(timeout=90)
+            workers.enter_context(deploy.worker("new"))
+            deploy.publish("new", "new", *names).get(timeout=90)
+            nodes.stop("n1")
+            del nodes.commands["n1"]
+            nodes.start("n1")
+            assert deploy.ran() == []
         deploy.wait_served()
     deploy.assert_promises()

@@ -27,13 +27,13 @@ def test_workers_have_all_fields_and_nested_records_are_objects(app, printed):
     stage.worker(dispatches=False, **msgspec.structs.asdict(filled(WorkerInfo)) | {"events_topic": "/events"})
     row = printed("workers")
     assert all(row[name] for name in WorkerInfo.__struct_fields__)
-    assert (row["long_task"]["name"], row["delayed"]["number"], row["freeze"]["task"]) == ("text", 7, "text")
+    assert (row["long_task"]["name"], row["freeze"]["task"]) == ("text", "text")
 
 
 def test_workers_keep_the_keys_of_empty_fields(app, printed):
     stage = Stage(app.coord_link.client())
     stage.worker(dispatches=False)
-    assert printed("workers").items() >= {"long_task": None, "delayed": None, "freeze": None, "is_overloaded": False}.items()
+    assert printed("workers").items() >= {"long_task": None, "freeze": None, "is_stopping": False}.items()
 
 
 def test_tasks_and_problems_have_all_fields(printed, monkeypatch):

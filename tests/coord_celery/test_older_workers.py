@@ -1,7 +1,4 @@
-"""Today's workers run the tasks that workers of released versions have parked or put back.
-
-`test_resent_message.py` tests the other direction.
-"""
+"""Today's workers run the tasks that workers of released versions have parked or put back."""
 
 import json
 from base64 import b64decode

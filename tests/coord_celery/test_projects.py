@@ -103,8 +103,8 @@ def test_direct_call_waits_for_a_task_of_another_project(declare):
         assert called.result(60) == "billing"
 
 
-def test_task_of_release_0_1_counts_as_a_duplicate_in_every_project(declare):
-    """During an upgrade, its tasks and those of newer workers are duplicates of each other."""
+def test_reservation_or_holder_without_a_project_counts_as_a_duplicate_in_every_project(declare):
+    """Stored reservations of release 0.1.0 name no project, and neither do programs without the plugin."""
     shop = declare("shop")
     path = reservation_path(shop.name, shop.coord_key((), {}))
     with coord_core.connect(shop.app.conf.coord_url) as old:

@@ -1,4 +1,4 @@
-"""Messages and waiting tasks of release 0.3.0 run with today's workers, and the other way round."""
+"""Messages and waiting tasks of the previous release run with today's workers, and the other way round."""
 
 import contextlib
 import json
@@ -10,7 +10,7 @@ import pytest
 from coord_celery.paths import lock_path, permits_path
 
 from tests.coord_celery.earlier_release import APP, environment_of
-from tests.support.cluster.releases import ROOT, released
+from tests.support.cluster.releases import PREVIOUS_RELEASE_COMMIT, ROOT, released
 from tests.support.dev_cluster import read_json_lines
 from tests.support.tiers import slow
 from tests.support.waiting import until
@@ -40,7 +40,7 @@ def worker(shop, release):
     indirect=["broker_url"],
 )
 def test_tasks_of_one_release_run_with_the_workers_of_the_other(shop, tmp_path, direction):
-    old = released("88bb08f0", tmp_path / "old", "integrations/celery").path
+    old = released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old", "integrations/celery").path
     before, after = (old, ROOT) if direction == "upgrade" else (ROOT, old)
     with contextlib.ExitStack() as held:
         for name in ("book", "sync", "render"):
@@ -56,26 +56,7 @@ def test_tasks_of_one_release_run_with_the_workers_of_the_other(shop, tmp_path, 
     runs = list(read_json_lines(Path(shop.environment["SHOP_LOG"])))
     assert {run["plugin"] for run in runs} == {str(after / "integrations/celery/coord_celery/__init__.py")}
     ran = {name: [run["text"] for run in runs if run["task"] == name] for name in ("book", "sync", "render", "fetch")}
-    if direction == "downgrade":  # the tasks that an earlier release parks go first (`waiting/parking.py`)
-        ran |= {name: sorted(ran[name], key=lambda text: text.startswith("queued")) for name in ("book", "sync")}
     assert ran["book"] == [f"{when} {number}" for when in ("waits", "queued") for number in (1, 2, 3)]
     assert sorted(ran["fetch"]) == ["queued", "queued step", "waits", "waits step"]
     assert ran["render"] == ["queued 2"]
     assert ran["sync"][0] == "waits 1"
-
-
-@pytest.mark.slow
-def test_worker_of_an_earlier_release_ignores_new_options_as_documented_and_loses_no_call(shop, tmp_path):
-    old = released("88bb08f0", tmp_path / "old", "integrations/celery").path
-    ran = lambda: [run["text"] for run in read_json_lines(Path(shop.environment["SHOP_LOG"]))]  # noqa: E731
-    with shop.client.lock("/repository"):
-        with worker(shop, old):
-            publish(shop, ROOT, "new options")
-            until(lambda: sorted(ran()) == ["last", "pull", "replaced"], "the older worker has run each call")
-        with worker(shop, ROOT):
-            pulled, _, saved = publish(shop, ROOT, "new options")
-            until(lambda: pulled.state == "WAITING" and len(ran()) == 4, "the newer worker keeps the limit")
-    assert (ran()[3], saved.get(timeout=90)) == ("last", "last")
-    with worker(shop, old):  # its dispatcher sends the task that has waited for the limit
-        assert pulled.get(timeout=90) == "pull"
-    assert "Workers that run your former code ignore the new options" in (ROOT / "docs/upgrade.md").read_text()

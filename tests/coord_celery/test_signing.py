@@ -27,8 +27,8 @@ PARCEL = TaskMessage(
 )
 
 
-class Released(msgspec.Struct, array_like=True, frozen=True):
-    """A parked message as release 0.1.0 reads it."""
+class Unsigned(msgspec.Struct, array_like=True, frozen=True):
+    """A stored message without a signature."""
 
     body: bytes
     headers: dict[str, object]
@@ -83,12 +83,11 @@ def test_signing_key_can_be_rotated_in_steps():
         check_signature(encode_message(PARCEL, before, PLACE), Keyring((NEW,)), PLACE)
 
 
-def test_release_0_1_0_reads_waiting_tasks_that_this_release_has_stored():
-    """Without a key nothing is different; with one, old workers and those without the key still run the task."""
+def test_signature_is_only_appended_so_that_workers_without_a_key_run_the_task():
     unsigned = encode_message(PARCEL, Keyring(), PLACE)
-    assert unsigned == msgspec.msgpack.encode(Released(PARCEL.body, PARCEL.headers, PARCEL.options))
+    assert unsigned == msgspec.msgpack.encode(Unsigned(PARCEL.body, PARCEL.headers, PARCEL.options))
     for message in (unsigned, encode_message(PARCEL, Keyring((NEW,)), PLACE)):
-        assert msgspec.msgpack.decode(message, type=Released) == Released(PARCEL.body, PARCEL.headers, PARCEL.options)
+        assert msgspec.msgpack.decode(message, type=Unsigned) == Unsigned(PARCEL.body, PARCEL.headers, PARCEL.options)
         check_signature(message, Keyring(), PLACE)
 
 

@@ -69,7 +69,7 @@ PARKED_HEADER = "coord_called"
 #: The id of the task whose result this task waits for (on_conflict="join").
 JOINED_HEADER = "coord_joined"
 
-#: For a task that release 0.4 has parked at a shared limit: the key of a second queue, in which it has a turn.
+#: Only in stored messages that release 0.4 has parked at a shared limit: the key of a second queue, in which it has a turn.
 LINE_HEADER = "coord_line"
 
 #: For a spare (`waiting/parking.py`): the id under which it is parked.
@@ -89,7 +89,7 @@ PUBLISHED_HEADER = "coord_published"
 #: The name of the schedule entry for which the beat published the task.
 ENTRY_HEADER = "coord_entry"
 
-#: The path of the entry's schedule, without the namespace.  Beats of release 0.4 do not send it.
+#: The path of the entry's schedule, without the namespace.  Stored messages of release 0.4 lack it.
 SCHEDULE_HEADER = "coord_schedule"
 
 #: When the entry was due (ISO text, UTC).

@@ -101,7 +101,7 @@ def shared_rate_path(name: str, key: str | None) -> str:
 
 
 def queue_key(path: str, digest: str = "next") -> str:
-    """Return the key of a queue of tasks whose first need is at `path`.  Release 0.4 parks under the path itself."""
+    """Return the key of a queue of tasks whose first need is at `path`.  `Park` uses the path itself."""
     return f"{path} {digest}"
 
 

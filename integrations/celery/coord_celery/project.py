@@ -7,8 +7,8 @@ A project is known by its broker and its app's name.  Two projects differ if the
 both the broker's host and the app's name differ: the same broker is often spelled in two ways, and a web process may give its app
 another name than the worker's.  An unknown part is no difference.
 
-Other processes see the project of a lock's holder as part of its host, such as "web1 shop@redis1:6379/13".  Processes of release
-0.1.0 show none, so they belong to every project.
+Other processes see the project of a lock's holder as part of its host, such as "web1 shop@redis1:6379/13".  A holder or a stored
+reservation that names no project belongs to every project.
 """
 
 import logging

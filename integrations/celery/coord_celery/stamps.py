@@ -1,7 +1,7 @@
 """Marks the signatures of a canvas as the steps of a run, and reads that from messages.
 
-The marks are Celery's stamps, so retries inherit them, and workers of all releases pass them on.  `Signature.stamp` is not used: it
-misses the parts of `chunks`, and cannot leave out the tasks that follow a workflow.
+The marks are Celery's stamps, so retries inherit them.  `Signature.stamp` is not used: it misses the parts of `chunks`, and
+cannot leave out the tasks that follow a workflow.
 
 Rule: only tasks are marked, never the chain, group or chord around them.  These pass their options on to tasks that follow.
 """
@@ -79,7 +79,7 @@ def stamp_in(fields: Mapping[str, Any], name: str = RUN_STAMP) -> Any:
 
 
 def call_in(fields: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the content of a step's `CALL_STAMP`; None if the message is no step, or a worker of release 0.4 has started it."""
+    """Return the content of a step's `CALL_STAMP`; None if the message is no step, or a stored step of release 0.4."""
     if not stamp_in(fields):
         return None
     stamp = stamp_in(fields, CALL_STAMP)

@@ -102,7 +102,7 @@ class Changes(msgspec.Struct, frozen=True):
         if not isinstance(text, str):
             return cls()
         has_waited = ATTEMPT_HEADER in headers or PARKED_HEADER in headers
-        if not has_waited:  # a worker of an older release has sent a retry, with the header of the run before
+        if not has_waited:  # a stored retry of an early release has the header of the run before
             return cls()
 
         try:

@@ -85,12 +85,10 @@ def test_enabling_an_entry_with_a_lagging_clock_does_not_repeat_a_run(shop, entr
     assert not publish(plan_of(shop, {}, now_ms), now_ms)
 
 
-def test_entry_with_an_end_time_is_hidden_from_beats_of_the_first_release(shop, entries):
-    """They publish each stored row that has a task."""
+def test_entry_is_stored_without_the_fields_that_have_their_default(shop, entries):
+    """Stored signatures cover only these fields."""
     entries.add("plain", FOLLOW, 30)
-    entries.add("bounded", FOLLOW, 30, end=AT + timedelta(hours=8))
     rows = entry_map(shop.client, BeatSettings.read(shop.app)).rows()
-    assert [name for name, row in rows.items() if "task" in row] == ["plain"]
     assert rows["plain"].keys() == {"task", "schedule", "args", "kwargs", "options", "enabled", "since_ms"}
 
 

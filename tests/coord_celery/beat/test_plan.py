@@ -51,7 +51,7 @@ def test_entry_is_not_published_just_because_its_schedule_has_changed(shop, befo
 
 
 def test_beat_continues_from_progress_that_the_first_release_has_stored(shop):
-    """The first release stores no time zone in its rows, also when it leads again after a newer one."""
+    """The first release stores no time zone in its rows."""
     schedule = {"newsletter": {"task": FOLLOW, "schedule": crontab(0, 8)}}
     plan_of(shop, schedule, MORNING)
     rows = ShardedMap(shop.client, "/celery/beat/shop/progress")
@@ -81,7 +81,7 @@ def test_schedule_that_is_too_large_for_its_shards_gets_more_shards(shop, small_
 
 
 @pytest.mark.more
-def test_short_leadership_of_a_first_release_beat_loses_no_due_time(shop, small_shards):
+def test_rows_that_the_first_release_has_added_to_the_first_layer_lose_no_due_time(shop, small_shards):
     """It does not know the higher layers, so it gives their entries a new row in the first one."""
     schedule = {f"report-{number}": TICK for number in range(120)}
     publish(plan_of(shop, schedule, MORNING), MORNING)

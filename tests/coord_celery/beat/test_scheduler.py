@@ -3,7 +3,7 @@
 import re
 import threading
 from contextlib import closing
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 
@@ -23,7 +23,7 @@ from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.sharded_map import ShardedMap, shard_of
 from coord_celery.beat.stored_progress import StoredProgress
 
-from coord_core import Candidacy, Client, errors
+from coord_core import Candidacy, errors
 from tests.coord_celery.beat.plans import HOUR, MORNING
 from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.queued import published
@@ -276,14 +276,6 @@ def test_beat_logs_that_a_duplicate_is_ignored(shop, start_beat, caplog):
 
     beat = start_beat(single={"task": "ignored", "schedule": 0.2})
     beat.until(lambda: "beat: single not sent: its task is queued or running already" in caplog.messages, "it says so")
-
-
-@pytest.mark.more
-def test_beat_takes_over_the_leadership_from_a_beat_of_the_first_release(shop, start_beat):
-    """A beat of the first release does not publish all entries."""
-    with Client(replace(BeatSettings.read(shop.app).cluster, machine=""), label="celery beat") as old:
-        old.election("/celery/beat/shop").enter().wait_elected()
-        start_beat(tick=TICK).wait_published(1)
 
 
 class Interrupted(Scheduler):

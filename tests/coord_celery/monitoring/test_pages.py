@@ -117,7 +117,7 @@ def test_task_state_is_derived_from_its_events(stage, console):
 
 
 @in_one_namespace
-def test_console_shows_the_states_of_tasks_on_workers_of_earlier_releases(stage, console):
+def test_console_shows_the_states_of_tasks_from_stored_events_without_a_worker_id(stage, console):
     stage.hold("", app_path("shop", "porter"))
     pid = stage.client.lock(app_path("shop", "porter")).holder().owner.pid
     stage.publish(*([{**each, "worker_id": "", "pid": pid + more} for each in delivery(f"t{more}", "started")] for more in (0, 1)))
@@ -126,7 +126,6 @@ def test_console_shows_the_states_of_tasks_on_workers_of_earlier_releases(stage,
     ignored_and_shut_down = [*delivery("t3", "started"), {"type": "worker-offline", "hostname": "celery@w1"}]
     stage.publish([{**each, "worker_id": "", "pid": pid + 2} for each in ignored_and_shut_down])
     assert console.states() == {"t0": "running", "t1": "lost", "t2": "succeeded", "t3": "unknown"}
-    assert "older than 0.4" in console.get("/work/workers").text
 
 
 @in_one_namespace
@@ -136,6 +135,8 @@ def test_tasks_of_a_worker_that_could_not_join_its_group_are_not_lost(stage, con
     pid = stage.client.lock(app_path("shop", "porter")).holder().owner.pid
     stage.publish([each | {"pid": pid} for each in delivery("t", "started")])
     assert console.states() == {"t": "running"}
+    assert "the cluster has refused to register it" in console.get("/work/workers").text
+    assert "1 worker of shop reports nothing" in console.get("/work").text
 
 
 @pytest.mark.more

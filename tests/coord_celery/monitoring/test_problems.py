@@ -136,7 +136,11 @@ def filled(name, ago, *, moved_ago=None, **more):
     [
         ("working", lambda: filled("mail", 60), ("error", "The queue mail has no worker: 40 messages wait")),
         ("idle", lambda: filled("celery", 60), ("error", "40 messages wait in the queue celery, and its workers take none")),
-        ("busy", lambda: filled("celery", 60), ("warning", "40 messages wait in the queue celery, and its workers are busy")),
+        (
+            "busy",
+            lambda: filled("celery", 60, behind_from=40),
+            ("warning", "40 messages wait in the queue celery, and its workers are busy"),
+        ),
         ("working", lambda: QueueReport("mail", left_at=time.time() - 60), ("notice", "The queue mail has no worker")),
         ("busy", lambda: filled("celery", 90, moved_ago=-3_600), ("notice", "40 messages wait in the queue celery, and its")),
         ("working", lambda: filled("celery", 150, moved_ago=1, behind_from=20), ("warning", "40 messages wait in the queue")),
@@ -169,7 +173,6 @@ def test_broker_that_does_not_answer_is_the_headline_and_its_queues_are_not_know
             lambda stage: stage.client.value(report_path("shop")).set(b'{"since": 1e300}'),
             "The broker and the queues of shop are not",
         ),
-        (lambda stage: stage.worker("old", dispatches=False, activity=""), "1 worker of shop reports nothing"),
         (lambda stage: stage.worker("w2", dispatches=False, queues=["new"]), "The length of the queue new is not known"),
         (lambda stage: stage.member.leave(), "No worker of shop is connected to coord"),
     ],

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import amqp
-import msgspec
 import pytest
 from celery import Celery, signature
 from celery.app.task import Context
@@ -60,9 +59,6 @@ OPTIONS = {
     "retries": {"retries": 2},
     "properties": {"message_id": "m", "app_id": "a", "type": "t", "timestamp": 1_800_000_000},
 }
-
-#: Options that a waiting task's stored message must not have: all releases refuse them, or pass them to the producer themselves.
-REFUSED = {"declare", "retry", "retry_policy", "serializer", "timeout", "confirm_timeout", "expiration", "body", "headers"}
 
 #: The fields of a request that depend on the delivery or on the worker.
 OF_DELIVERY = {"headers", "properties", "coord_received"}
@@ -139,22 +135,6 @@ def test_message_is_unchanged_after_waiting_in_the_cluster(app, options):
     assert not of_broker.keys() & called.properties.keys()
     called.properties |= of_broker
     assert facts(called) == facts(published)
-    publish_again(app, TaskMessage.of_run(request, {}))
-    assert facts(take(app)[0]) == facts(published)
-
-
-@every_option
-def test_task_that_has_waited_can_be_sent_by_a_worker_of_an_earlier_release(app, options):
-    """The older worker ignores the header with the fields that its format lacks.  A current worker that gets the task reads it."""
-    app.tasks["call"].apply_async(**options)
-    published, request = take(app)
-    place = Location("/waiting", "/lock", "task")
-    parked = encode_message(TaskMessage.of_run(request, {PARKED_HEADER: "n1 ok /lock"}), Keyring(), place)
-    body, headers, stored = msgspec.msgpack.decode(parked)
-    assert not REFUSED & stored.keys()
-    with app.producer_pool.acquire() as producer:
-        producer.publish(body, headers=headers, confirm_timeout=10, **stored)
-    _, request = take(app)
     publish_again(app, TaskMessage.of_run(request, {}))
     assert facts(take(app)[0]) == facts(published)
 

@@ -133,16 +133,6 @@ def test_message_stays_if_it_changes_between_the_read_and_the_restore(new_worker
     assert queued() == []
 
 
-def test_renewal_removes_the_expiry_that_a_worker_of_an_earlier_release_has_set(new_worker, redis_client, prefix):
-    new_worker().hold(1)
-    keys = redis_client.keys(f"{prefix}*coord*")
-    for key in keys:
-        redis_client.expire(key, 7200)
-    other = new_worker()
-    other.store.renew(other.lease)
-    assert [redis_client.ttl(key) for key in keys] == [NO_EXPIRY] * 3
-
-
 def test_period_of_the_silent_worker_counts(new_worker, queued):
     worker = new_worker(period_s=600)
     worker.hold(1)

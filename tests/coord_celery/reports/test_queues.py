@@ -146,10 +146,9 @@ def test_prefixed_queue_is_measured_and_one_with_an_error_hides_no_other(shop_ap
     assert (report.broker_error, found) == ("", {names[0]: (3, True), names[1]: (0, False)})
 
 
-@pytest.mark.parametrize(("activity", "is_kept"), [("idle", True), ("", False)])
-def test_outcomes_are_complete_only_since_the_last_worker_that_reports_nothing(shop_app, activity, is_kept):
+def test_report_keeps_the_time_since_which_outcomes_are_complete(shop_app):
     with closing(QueueMeter(shop_app)) as meter:
-        assert (meter.measure(AppReport(since=7), [WorkerInfo("id", "name", activity=activity)]).since == 7) == is_kept
+        assert meter.measure(AppReport(since=7), [WorkerInfo("id", "name", activity="idle")]).since == 7
 
 
 def test_report_with_a_number_that_no_metric_can_have_is_ignored():

@@ -11,7 +11,7 @@ from coord_celery.worker.membership import WorkerInfo
 
 STORED = json.loads(Path(__file__).with_name("reports_of_0_5.json").read_text())
 #: Fields that only the guesses of that release have read.
-UNUSED = {"lately", "usual", "slots", "slots_since", "usual_slots", "server.delay", "slow_at"}
+UNUSED = {"lately", "usual", "slots", "slots_since", "usual_slots", "server.delay", "slow_at", "delayed", "is_overloaded"}
 
 
 def without_unused(value, parent=""):

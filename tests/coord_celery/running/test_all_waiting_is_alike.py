@@ -1,7 +1,6 @@
 """For a lock, a limit, a rate, a cooldown or a pause, a task waits in the cluster.  The tasks run in the test's process."""
 
 import contextlib
-import logging
 import random
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
@@ -147,17 +146,19 @@ def test_backlog_of_one_tenant_does_not_delay_another_at_a_shared_limit(app, ran
     assert ran == ["big", "small"]
 
 
-def test_task_goes_back_to_the_broker_until_the_nodes_are_upgraded(app, make, ran, monkeypatch, caplog):
+def test_task_goes_back_to_the_broker_until_the_machine_version_has_risen(app, make, ran, monkeypatch):
+    """The cluster has just opened an old data directory."""
+
     def refuse(*_):
         raise errors.UnsupportedVersion("AcquireAll needs version 5")
 
-    work = make(singleton_task, on_unavailable=("raise", "fail"))
+    work = make(singleton_task)
     result = work.delay(1)
-    with monkeypatch.context() as old_nodes, caplog.at_level(logging.ERROR):
-        old_nodes.setattr(Jobs, "acquire", refuse)
+    with monkeypatch.context() as patch:
+        patch.setattr(Jobs, "acquire", refuse)
         run_next(work)
     assert result.state == "WAITING"
-    assert all("upgrade the nodes first" in text for text in (result.info["reason"], caplog.text))
+    assert "needs version 5" in result.info["reason"]
     run_next(work)
     assert (ran, app.coord_link.client().parking(parking_path(app)).info()) == ([1], None)
 

@@ -116,13 +116,16 @@ def test_worker_refuses_a_plain_task_with_limits(app):
         CoordStep(worker)._prepare_tasks(worker, app.coord_link.settings)
 
 
-def test_task_class_attributes_named_like_newer_options_are_kept(app):
+def test_attributes_of_a_base_class_that_are_named_like_options_are_kept_apart(app):
     class Own(Task):
         limits = {"memory": 1}  # noqa: RUF012
         debounce, max_wait, max_wait_s = 5, 1, 2
 
     task = singleton_task(app, name="own", shared=False, base=Own, debounce=7)(nothing)
-    assert (task.debounce, task.max_wait, task.limits) == (7, 1, {"memory": 1})
+    assert (task.debounce, task.max_wait, task.limits) == (5, 1, {"memory": 1})
+    assert (task.singleton.debounce, task.singleton.max_wait, task.singleton.limits) == (7, None, ())
+
+    task = app.task(name="mixed", shared=False, base=type("Mixed", (Own, SingletonTask), {}))(nothing)
     assert (task.singleton.debounce, task.singleton.max_wait, task.singleton.limits) == (0, None, ())
 
 

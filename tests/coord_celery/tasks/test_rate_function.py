@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 from coord_celery import Limit, LimitedTask, limited_task, singleton_task
-from coord_celery.events import recorder
 from coord_celery.paths import rate_path
+from coord_celery.reports import queues
 
 
 def send(customer):
@@ -80,4 +80,4 @@ def test_function_is_refused_as_celerys_own_option(app):
 def test_function_is_not_passed_to_celery_or_shown(app):
     task = declare(app, partial(send, "a secret"))
     assert (task.rate_limit, task.limited._starts_a_second) == (None, 0)
-    assert [limit.rate for limit in recorder._limits_of(task.limited)] == ["variable rate"]
+    assert [limit.rate for limit in queues._limits_of(app)] == ["variable rate"]

@@ -124,7 +124,7 @@ def test_tenant_key_is_stable_across_retries_and_releases(app, sync):
     run_next(sync)
     sync.apply_async((7,), headers=SOUTH)
     message = take(sync)
-    del message.headers[TENANT_HEADER]  # an earlier release has no such header
+    del message.headers[TENANT_HEADER]  # a stored message of an early release has no such header
     run(sync, message)
     app.send_task("sync", (7,), headers=SOUTH)  # `send_task` acts like another program, which adds no coord headers
     run_next(sync)

@@ -350,7 +350,7 @@ def test_ctrl_c_lets_the_deleted_calls_end(app, mail, monkeypatch):
 
 @pytest.mark.parametrize(
     ("error", "text"),
-    [(errors.UnsupportedVersion, "upgrade the nodes first"), (errors.DiskFull, "refused"), (errors.OutcomeUnknown, "given")],
+    [(errors.DiskFull, "refused"), (errors.OutcomeUnknown, "given")],
 )
 def test_error_of_the_cluster_changes_no_result(app, mail, error, text):
     result = park(mail, task_id="given")

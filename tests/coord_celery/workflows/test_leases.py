@@ -125,7 +125,9 @@ def test_step_from_another_cluster_fails_and_ends_no_session_with_its_number(app
 
 
 @pytest.mark.parametrize("handled", [0, 1], ids=["starter", "step"])
-def test_workflow_waits_for_the_upgrade_of_the_nodes(bench, monkeypatch, caplog, handled):
+def test_workflow_waits_until_the_machine_version_has_risen(bench, monkeypatch, handled):
+    """The cluster has just opened an old data directory."""
+
     def refuse(*_, **__):
         raise errors.UnsupportedVersion("a test")
 
@@ -137,7 +139,6 @@ def test_workflow_waits_for_the_upgrade_of_the_nodes(bench, monkeypatch, caplog,
         patch.setattr(DetachedLease, "end", refuse)
         bench.handle()
     assert (bench.ran, bench.lock.locked()) == ([], bool(handled))
-    assert "upgrade the nodes first" in caplog.text
     bench.work()
     assert result.get(timeout=60) == "a"
     assert_all_under_one_lock(bench)

@@ -1,4 +1,4 @@
-"""Workers of release 0.4.0, which take the session of a workflow over to renew it, work together with today's."""
+"""Workers and nodes of the previous release run workflows together with today's."""
 
 import contextlib
 import itertools
@@ -14,7 +14,7 @@ from coord_core.machine import VERSION_MAX
 from tests.coord_celery.earlier_release import environment_of
 from tests.coord_celery.workflows.step_log import assert_calls_do_not_overlap, log_of, started, step, wait_free
 from tests.support.cluster.nodes import Nodes
-from tests.support.cluster.releases import ROOT, released
+from tests.support.cluster.releases import PREVIOUS_RELEASE_COMMIT, ROOT, released
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -24,7 +24,7 @@ HOUR_S = 3600
 
 @pytest.fixture
 def old(tmp_path):
-    return released("15949e20", tmp_path / "old", "integrations/celery")
+    return released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old", "integrations/celery")
 
 
 @pytest.fixture
@@ -86,18 +86,16 @@ def test_workflow_runs_while_the_nodes_and_then_the_workers_are_upgraded(old, ol
         started(shop, "long")
         queue = queue_of(shop, "early")
         early = singleton_workflow(step(shop, "early").set(queue=queue), "other").apply_async(queue=queue)
-        until(lambda: "upgrade the nodes first" in (shop.directory / "early.log").read_text(), "the new worker waits")
+        assert early.get(timeout=120) == "early"  # a new worker on old nodes
         second = singleton_workflow(step(shop, "next"), "nightly").delay()
         until(lambda: second.state == "WAITING", "the next call waits")
         for name in nodes.names:
-            assert log_of(shop, call="early") == []
             nodes.stop(name)
             nodes.wait_leader(nodes.rest(name))
             del nodes.commands[name]
             nodes.start(name)
             nodes.wait_caught_up()
         until(lambda: {one and one.machine_version for one in nodes.status().values()} == {VERSION_MAX}, "the new version")
-        assert early.get(timeout=120) == "early"
         old_worker.terminate()
         with worker(shop, ROOT, "new", default) as new_worker:
             shop.open_gate(gate)

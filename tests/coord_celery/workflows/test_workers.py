@@ -15,9 +15,21 @@ from coord_celery.pool.shared_state import process_started
 from tests.coord_celery.earlier_release import environment_of
 from tests.coord_celery.processes import is_running
 from tests.coord_celery.workflows.step_log import STEPS, assert_calls_do_not_overlap, log_of, started, step, wait_free
-from tests.support.cluster.releases import released
+from tests.support.cluster.releases import ROOT
 from tests.support.tiers import slow
 from tests.support.waiting import until
+
+PLAIN_APP = """
+import os
+from celery import Celery
+
+app = Celery("plain", broker=os.environ["SHOP_BROKER"], backend=os.environ["SHOP_RESULTS"])
+app.conf.task_default_queue = os.environ["SHOP_QUEUE"]
+
+@app.task(name="step")
+def step(call):
+    return call
+"""
 
 
 @pytest.mark.more
@@ -162,35 +174,22 @@ def test_chord_with_a_thousand_members_completes(shop):
 
 
 @pytest.mark.slow
-def test_worker_of_release_0_3_fails_a_locked_workflow_and_does_not_release_its_lock(shop, tmp_path):
-    release, queue = released("88bb08f0", tmp_path / "old", "integrations/celery").path, f"old-{shop.app.conf.task_default_queue}"
-    command = [
-        sys.executable,
-        "-m",
-        "celery",
-        "-q",
-        "-A",
-        "deployed",
-        "worker",
-        "-P",
-        "solo",
-        "-Q",
-        queue,
-        "-I",
-        "workflows.pipeline",
-    ]
-    with subprocess.Popen(command, env=environment_of(shop, release), cwd=shop.directory) as old:
+def test_worker_without_the_plugin_fails_a_locked_workflow_and_does_not_release_its_lock(shop):
+    queue = f"plain-{shop.app.conf.task_default_queue}"
+    (shop.directory / "plain.py").write_text(PLAIN_APP)
+    command = [sys.executable, "-m", "celery", "-q", "-A", "plain", "worker", "-P", "solo", "-Q", queue]
+    with subprocess.Popen(command, env=environment_of(shop, ROOT), cwd=shop.directory) as plain:
         try:
-            new = shop.start_worker("-c", "1", *STEPS)
+            guarded = shop.start_worker("-c", "1", *STEPS)
             with pytest.raises(NotRegistered):
                 singleton_workflow(step(shop, "never"), "nightly").apply_async(queue=queue).get(timeout=90)
-            result = singleton_workflow(step(shop, "old").set(queue=queue) | step(shop, "new"), "nightly").delay()
-            assert result.get(timeout=90) == "new"
+            result = singleton_workflow(step(shop, "plain").set(queue=queue) | step(shop, "guarded"), "nightly").delay()
+            assert result.get(timeout=90) == "guarded"
         finally:
-            old.terminate()
+            plain.terminate()
     token = shop.client.lock("/nightly").holder().token
-    assert [(line["call"], line["token"]) for line in log_of(shop, event="end")] == [("old", None), ("new", token)]
-    assert "does not know workflows" in new.log.read_text()
+    assert [(line["call"], line["token"]) for line in log_of(shop, event="end")] == [("guarded", token)]
+    assert "comes from a worker without the plugin" in guarded.log.read_text()
 
 
 @pytest.mark.slow

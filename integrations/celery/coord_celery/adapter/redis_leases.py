@@ -82,18 +82,9 @@ end
 _ADD = "add(ARGV[3], ARGV[4])"
 
 # It also writes if the lease is empty.  So an idle worker notices a full or read-only Redis, in which the others cannot renew.
-# A worker of 0.7.0 sets an expiry with each renewal, on the set of all leases and on the keys of its own.  This script removes it
-# from the set, and from the `_EXPIRED_MAX` leases that end first.
 _RENEW = """
 renew()
 delete_if_empty()
-if redis.pcall('PERSIST', leases) == 1 then
-  for _, name in ipairs(redis.call('ZRANGE', leases, 0, ARGV[3] - 1)) do
-    local stem = unacked .. '.coord.' .. string.match(name, '%S+')
-    redis.call('PERSIST', stem .. '.order')
-    redis.call('PERSIST', stem .. '.scores')
-  end
-end
 return {tostring(now), redis.call('ZRANGEBYSCORE', leases, '-inf', now, 'LIMIT', 0, ARGV[3])}
 """
 

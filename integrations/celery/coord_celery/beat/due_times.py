@@ -89,11 +89,9 @@ class EntryProgress:
     #: How many tasks were published, and the due time of the last one.
     runs: int = 0
     last_ms: Moment = 0
-    #: Other inputs of the due times, such as the time zone: see `rules.detail_of`.  coord's first release does not store this
-    #: field.
+    #: Other inputs of the due times, such as the time zone: see `rules.detail_of`.  Stored rows may lack this field.
     detail: str = ""
-    #: Whether the leading beat lacks this entry, or refuses it.  The field is only for display to operators, because releases
-    #: before 0.4 ignore and drop it.
+    #: Whether the leading beat lacks this entry, or refuses it.  Only for display to operators.
     removed: bool = False
     #: Why the last call was not sent: `DUPLICATE`, or the type of an exception.  Only for display, too.
     unsent: str = ""

@@ -21,13 +21,12 @@ from coord_celery.setting_names import with_real_names
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import AsyncClient, Candidacy, Client, errors
 from coord_core.client.for_plugins import gather
-from coord_core.protocol.base import Owner
 from coord_core.protocol.elections import Candidate
 from coord_core.system.clocks import clock
 
 logger = logging.getLogger("coord.celery")
 
-#: The session label of a beat, which is the same in all releases.
+#: The session label of a beat.
 _LABEL = "celery beat"
 #: Pause after a lost session or a failed call.
 _RETRY_S = 1.0
@@ -49,10 +48,6 @@ class BeatElection:
         self._path, self._project = settings.path, settings.project
         self._candidacy: Candidacy | None = None
         self._closing = threading.Event()
-        #: After a transfer, this beat does not take over the leadership before this time, because it may be unable to reach the
-        #: broker.
-        self._next_takeover_s = 0.0
-        self._transfer_pause_s = settings.transfer_pause_s
         #: The epoch of the last leader from another project for which an error was logged.
         self._warned_epoch = 0
         #: When the scheduler started the publish that is in progress; None if there is none.
@@ -99,7 +94,6 @@ class BeatElection:
 
     def transfer_leadership(self) -> None:
         """Let the next candidate lead, if there is one, and become the last standby."""
-        self._next_takeover_s = clock() + self._transfer_pause_s
         epoch = self._candidacy and self._candidacy.epoch
         with contextlib.suppress(errors.RequestError):  # the transfer fails if there is no other candidate
             self.client.election(self._path).transfer(epoch=epoch or 0)
@@ -178,17 +172,9 @@ class BeatElection:
                 self._check_leader(leader)
 
     def _check_leader(self, leader: Candidate | None) -> None:
-        """Take the lead from a beat of release 0.1.0, which does not publish all entries.
-
-        Log an error if a beat of another project leads.  It publishes only the entries of that project.
-        """
+        """Log an error if a beat of another project leads.  It publishes only the entries of that project."""
         if leader is None or self._candidacy is None:
             return
-        if _is_first_release(leader.owner) and clock() >= self._next_takeover_s:
-            with contextlib.suppress(errors.RequestError):  # the transfer fails if another beat already leads
-                self.client.election(self._path).transfer(self._candidacy.candidate, epoch=leader.epoch)
-            return
-
         other = Project.of_owner(leader.owner)
         if self._project.differs_from(other) and leader.epoch != self._warned_epoch:
             self._warned_epoch = leader.epoch
@@ -204,11 +190,6 @@ class BeatElection:
         with self.client.value(changes_path(self._path)).watch() as changes:
             for _ in changes:
                 self.entries_changed.set()
-
-
-def _is_first_release(owner: Owner) -> bool:
-    """Whether this is a beat of release 0.1.0, which does not append its project to its host name."""
-    return owner.label == _LABEL and " " not in owner.host
 
 
 def changes_path(path: str) -> str:

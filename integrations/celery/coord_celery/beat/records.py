@@ -19,21 +19,21 @@ from coord_celery.task_message import CeleryHeaders
 logger = logging.getLogger("coord.celery")
 
 
-#: Beats of the first release would ignore the bounds of an entry, and would crash on an unknown kind of schedule.  So the
-#: definition of such an entry is stored under this key, which they do not read.
-_NEW_FORMAT_KEY = "entry"
-#: The fields that the first release does not know, with their defaults.
-_LATER_FIELDS = {"timezone": "", "start_ms": None, "end_ms": None, "one_off": False}
+#: A definition with one of `_OPTIONAL_FIELDS`, or with a single due time, is stored under this key of its row.
+#: Any other definition is in the row itself.
+_NESTED_KEY = "entry"
+#: The fields that a stored definition has only if they differ from these defaults.
+_OPTIONAL_FIELDS = {"timezone": "", "start_ms": None, "end_ms": None, "one_off": False}
 
 
 def is_definition(row: Row) -> bool:
     """Whether a row has the definition of an added entry; otherwise it only enables or disables one of `beat_schedule`."""
-    return "task" in row or _NEW_FORMAT_KEY in row
+    return "task" in row or _NESTED_KEY in row
 
 
 def definition_in(row: Row) -> Row:
     """Return the fields of the definition, which may be damaged."""
-    found = row.get(_NEW_FORMAT_KEY, row)
+    found = row.get(_NESTED_KEY, row)
     return found if isinstance(found, dict) else {}
 
 
@@ -65,12 +65,12 @@ class Definition(msgspec.Struct, frozen=True):
     def row(self) -> Row:
         """Return the fields to store."""
         fields = self._stored_fields()
-        return {_NEW_FORMAT_KEY: fields} if self.schedule[0] == "at" or fields.keys() & {*_LATER_FIELDS} else fields
+        return {_NESTED_KEY: fields} if self.schedule[0] == "at" or fields.keys() & {*_OPTIONAL_FIELDS} else fields
 
     def _stored_fields(self) -> Row:
-        """Return the fields without those that have their default, because the first release signs and reads no others."""
+        """Return the fields without those that have their default, because stored signatures do not cover those."""
         fields = msgspec.structs.asdict(self)
-        return {name: value for name, value in fields.items() if name not in _LATER_FIELDS or value != _LATER_FIELDS[name]}
+        return {name: value for name, value in fields.items() if name not in _OPTIONAL_FIELDS or value != _OPTIONAL_FIELDS[name]}
 
     def facts(self, settings: BeatSettings, name: str) -> tuple[str | bytes, ...]:
         """Return the values that the signature covers."""

@@ -5,8 +5,8 @@ the next layer, which is another `ShardedMap`.  Entries stay where they are, unl
 move to a higher layer, which is written first.  So if an entry has two rows, it belongs in the higher layer, and the more advanced
 progress counts.
 
-Beats of the first release use only the first layer.  If one of them leads, it gives all other entries a new row there, which starts
-at that moment.  Until it has published a task of an entry, the row in the higher layer counts.
+Stored data can have a row in the first layer that a beat of release 0.1.0 has added, although the entry is in a higher layer.  Such
+a row counts only if it records a published task.
 """
 
 import logging

@@ -20,7 +20,6 @@ from coord_celery.commands.table import table
 from coord_celery.paths import is_spare
 from coord_celery.reports.queues import declared_queues
 from coord_celery.waiting.purge import Backlog, Selection, WaitingCall, limits_by_task
-from coord_core import errors
 from coord_core.protocol.parking import PIECES_PURGED_MAX
 from coord_core.text import escaped, plural
 
@@ -46,18 +45,15 @@ def purge(ctx: click.Context, task: str | None, limit: str | None, queues: tuple
     app = ctx.obj.app
     selection = Selection(tasks=_selected_tasks(app, task, limit), queues=_selected_queues(queues))
     backlog = Backlog(app, selection)
-    try:
-        backlog.read()
-        _check_names("task", selection.tasks, known={*app.tasks, *backlog.tasks})
-        _check_names("queue", selection.queues, known={*declared_queues(app), *backlog.queues})
-        if backlog.calls:
-            if not force:
-                _confirm(backlog.calls)
-            _delete(app, backlog.calls)
-        elif not backlog.refused:
-            click.echo("nothing to do: no such call waits")
-    except errors.UnsupportedVersion as error:
-        raise click.ClickException("the cluster cannot purge yet: upgrade the nodes first, and remove any hold_version") from error
+    backlog.read()
+    _check_names("task", selection.tasks, known={*app.tasks, *backlog.tasks})
+    _check_names("queue", selection.queues, known={*declared_queues(app), *backlog.queues})
+    if backlog.calls:
+        if not force:
+            _confirm(backlog.calls)
+        _delete(app, backlog.calls)
+    elif not backlog.refused:
+        click.echo("nothing to do: no such call waits")
     _report_remaining(backlog)
 
 
@@ -104,8 +100,6 @@ def _delete(app: Celery, calls: Sequence[WaitingCall]) -> None:
         with _deferred_signals() as received:
             while done < len(calls) and not received:
                 done += purger.purge(_next_batch(calls, done))
-    except errors.UnsupportedVersion:
-        raise
     except Exception as error:  # each result backend has its own
         raise click.ClickException(escaped(f"{type(error).__name__}: {error}; when that is fixed, {_AGAIN}")) from error
     finally:

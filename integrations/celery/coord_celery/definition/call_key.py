@@ -9,8 +9,8 @@ Rule: if the key needs an argument that is not found, all arguments are the key.
 `hashed_keys.py` can replace that text with a digest.
 
 The tenant is part of the key of a singleton task: the calls of two tenants are never duplicates (ADR 60).  The publisher names the
-tenant in a header of the message.  So the worker has the same key, also where only the publisher can know the tenant.  A message of
-an older release has no such header, and all workers use the same key for it.
+tenant in a header of the message.  So the worker has the same key, also where only the publisher can know the tenant.  A stored
+message of an early release has no such header, and all workers use the same key for it.
 """
 
 import contextlib
@@ -455,7 +455,7 @@ def arguments_for_key(task: Keyed, args: Any, kwargs: Any, request: Any) -> tupl
     """Return the arguments from which a run calculates its key.  `args`, `kwargs`: those with which it requests its lock.
 
     The `__call__` of a subclass may have changed them.  The publisher cannot know how, so a task that reserves its key uses those
-    of the message.  Other tasks use the changed ones if they have all that the key needs, as workers of each release do.
+    of the message.  Other tasks use the changed ones if they have all that the key needs.
     """
     if request.called_directly:
         return PassedOn(args), kwargs

@@ -26,17 +26,6 @@ SENT, SENT_TOPIC = "coord-sent", "/sent"
 LOGGED, LOGS_TOPIC = "coord-logged", "/logs"
 
 
-class LimitInfo(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A limit that a task has declared."""
-
-    #: The path of a shared `Limit`; "" for the limit in the task's own options.
-    path: str = ""
-    #: How many tasks run at a time.  0: any number, or a function of the arguments decides.
-    limit: int = 0
-    rate: str = ""
-    has_keys: bool = False
-
-
 class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The content of the field `coord`."""
 
@@ -58,8 +47,6 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     #: The routing key, which as a rule is the name of the queue; and the bytes of the message's body.
     queue: str = ""
     size: int = 0
-    #: For consoles of release 0.4.  Later ones read the app's report.
-    limits: tuple[LimitInfo, ...] = ()
 
     # Fields of the last event of a delivery.  `key` is also in `task-received`, if the publisher has reserved the key.  The key
     # of a workflow is the path of its lock.

@@ -20,9 +20,8 @@ from celery.utils.saferepr import saferepr
 from msgspec.structs import replace
 
 from coord_celery.copies import is_redelivered
-from coord_celery.definition.limit import rate_text
 from coord_celery.events.buffer import Buffer, Gap, Item
-from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details, LimitInfo
+from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
 from coord_celery.events.settings import EventsSettings
 from coord_celery.messages import ENTRY_HEADER, SENT_HEADER, Reservation, WindowHeader
@@ -207,7 +206,7 @@ class Recording:
         if self._task.name == WORKFLOW_TASK:  # consoles read the workflow's lock from each event with this name
             details = replace(details, key=self._key_at_arrival)
         name = self._name
-        if type == _REVOKED:  # workers of all releases record the registered name in this event
+        if type == _REVOKED:  # this event has the registered name, even if the call has a shadow
             name = self._task.name
         return {"name": name, **details.field()}
 
@@ -260,7 +259,6 @@ def _details_at_arrival(request: Any) -> Details:
         endless_debounce=0 if getattr(options, "max_wait", None) else getattr(options, "debounce", None) or 0,
         queue=str((request.delivery_info or {}).get("routing_key") or ""),
         size=len(request.body) if isinstance(request.body, str | bytes | memoryview) else 0,
-        limits=() if options is None else _limits_of(options),
         key=key,
         workflow=str(workflow_call["id"]) if workflow_call else "",
     )
@@ -271,14 +269,3 @@ def _lock_of_workflow(kwargs: Any) -> str:
         return str(kwargs["coord_workflow"]["name"])
     except KeyError, TypeError:
         return ""
-
-
-def _limits_of(options: Any) -> tuple[LimitInfo, ...]:
-    shared = [
-        LimitInfo(each._root, int(each.limit or 0), str(each.rate_limit or ""), each.key is not None) for each in options.limits
-    ]
-    limit, rate = getattr(options, "limit", None), getattr(options, "rate_limit", None)
-    own = LimitInfo(
-        "", limit if isinstance(limit, int) else 0, rate_text(rate), options.key is not None or options._key_names != ()
-    )
-    return (own, *shared) if limit is not None or rate else tuple(shared)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from coord_celery.monitoring.problem import LATE_S, LONG_S, START_A_WORKER, Kind, Level, Problem, ago
 from coord_celery.monitoring.snapshot import Snapshot, Worker
 from coord_celery.project import Project
-from coord_celery.reports.queues import BEHIND_S, MEASURE_S, QUEUES_MAX, REFRESH_S, AppReport, QueueReport
+from coord_celery.reports.queues import MEASURE_S, QUEUES_MAX, REFRESH_S, AppReport, QueueReport
 from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, MORE_QUEUES, WorkerInfo
 from coord_core.text import command_line, plural
 
@@ -101,7 +101,7 @@ def _build_app(name: str, snapshot: Snapshot) -> App:
 def _current_report(app_name: str, workers: Sequence[Worker], snapshot: Snapshot) -> AppReport | None:
     """Return the app's report, unless it is stale."""
     report = snapshot.reports.get(app_name)
-    is_renewed = any(worker.is_reporting for worker in workers)
+    is_renewed = any(worker.info is not None for worker in workers)
     valid_s = STALE_S if is_renewed else _JUST_MEASURED_S
     if report is not None and report.at > snapshot.taken_at - valid_s:
         return report
@@ -210,7 +210,7 @@ def _backlog_problem(queue: Queue, report: QueueReport, app: App, namespace: str
         longest = min(long_tasks, key=lambda task: task.since)
         to_do = f"{longest.name} has run for {ago(longest.since)}. {to_do}"
 
-    unused_workers = (worker.name for worker in app.active if worker.activity and not worker.queues)
+    unused_workers = (worker.name for worker in app.active if not worker.queues)
     if unused := next(unused_workers, None):
         statement += f". {unused} consumes no queue"
         to_do = f"Give it this one: `{command_line('celery -A APP control add_consumer', queue.name, '-d', unused)}`. {to_do}"
@@ -223,8 +223,6 @@ def _backlog_level(queue: Queue, report: QueueReport, *, is_urgent: bool) -> Lev
     if is_urgent or report.behind_from:
         return "warning"
     if report.filled_at < time.time() - LONG_S:
-        return "warning"
-    if _are_busy(queue.workers) and queue.stalled_s >= BEHIND_S:  # workers of release 0.5 do not report `behind_from`
         return "warning"
     return "notice"
 
@@ -252,11 +250,11 @@ def check_presence(app: App, namespace: str) -> Iterator[Problem]:
 
 def check_coverage(app: App, namespace: str) -> Iterator[Problem]:
     """Report what could not be checked."""
-    silent_workers = [worker for worker in app.workers if not worker.is_reporting]
+    silent_workers = [worker for worker in app.workers if worker.info is None]
     if silent_workers:
         verb = "reports" if len(silent_workers) == 1 else "report"
         statement = f"{plural(len(silent_workers), 'worker')} of {app.name} {verb} nothing"
-        to_do = "Failures and missed periodic tasks may be missing here. Workers before release 0.5 do not report: upgrade them"
+        to_do = "Failures and missed periodic tasks may be missing here. Unless such a worker is just starting, read its log"
         yield Problem("notice", Kind.UNKNOWN, statement, to_do, namespace, about="workers")
 
     unmeasured = _describe_unmeasured_queues(app)

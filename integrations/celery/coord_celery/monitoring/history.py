@@ -110,7 +110,7 @@ class SeenWorker(msgspec.Struct, gc=False):
     """A worker that has recorded events."""
 
     name: str
-    #: The worker's id; "" if the worker runs a release of coord before 0.4.
+    #: The worker's id; "" in stored events of releases before 0.4.
     id: str
     pid: int
     #: When the cluster received the worker's last event.

@@ -134,7 +134,7 @@ def entry_states(schedule: Schedule, snapshot: Snapshot) -> list[EntryState]:
     states = []
     for entry in schedule.entries:
         key = entry_key(path, entry.name)
-        # A beat of release 0.4 does not send the path of its schedule.
+        # Stored outcomes of calls that a beat of release 0.4 has published lack the path of the schedule.
         runs_without_path = snapshot.outcomes.get(entry_key("", entry.name), Runs())
         runs = runs_without_path.merged(snapshot.outcomes.get(key, Runs()))
 

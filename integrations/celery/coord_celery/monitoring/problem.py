@@ -56,7 +56,7 @@ _ADVICE_FOR_STOPS = {
 class Kind(StrEnum):
     """What a problem is about.  Metrics and `why --json` have these names, so they do not change.
 
-    Release 0.5 also had these, which must not get another meaning: behavior, duplicates, fewer_slots, leftover, more_calls,
+    These names are retired, and must not get another meaning: behavior, duplicates, fewer_slots, leftover, more_calls,
     no_calls, overtaken, shared_error and slow_task.
     """
 

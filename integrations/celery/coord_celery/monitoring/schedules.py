@@ -145,8 +145,7 @@ async def run_now(client: AsyncClient, path: str, name: str, *, known_request: i
                     return entry
                 await asyncio.sleep(_POLL_INTERVAL_S)
     raise errors.OutcomeUnknown(
-        f"no beat has published {name} yet, but it may still run: check that the leading beat can reach the broker, "
-        "and has release 0.5 or later"
+        f"no beat has published {name} yet, but it may still run: check that the leading beat can reach the broker"
     )
 
 

@@ -55,16 +55,11 @@ class Worker:
 
     app: str
     owner: Owner
-    #: The worker's details; None for releases before 0.4, whose workers do not register in the membership group.
+    #: The worker's details; None if it is not in the membership group: it is starting, or the cluster has refused to add it.
     info: WorkerInfo | None = None
     since: float | None = None
     #: The session that the worker shares with its pool processes; None if `info` is.
     session: int | None = None
-
-    @property
-    def is_reporting(self) -> bool:
-        """Whether the worker reports its activity, queues and outcomes.  Workers before release 0.5 do not."""
-        return self.info is not None and bool(self.info.activity)
 
 
 @dataclass(slots=True)
@@ -205,8 +200,8 @@ class Snapshot:
 
     @property
     def recorded_since(self) -> float:
-        """Since when all workers have stored their outcomes; infinite if a worker does not store them."""
-        if not all(worker.is_reporting for worker in self.workers):
+        """Since when all workers have stored their outcomes; infinite if that is not known of a worker."""
+        if any(worker.info is None for worker in self.workers):
             return math.inf
         return min((report.since for report in self.reports.values()), default=math.inf)
 
@@ -408,7 +403,7 @@ async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> Non
 
     for path, row in rows.items():
         if path.endswith("/porter") and paths.is_internal(path):
-            await _read_older_workers(client, path, snapshot)
+            await _read_dispatchers(client, path, snapshot)
             continue
         for holder in await _read_holders(client, path, row):
             if task_id := holder.owner.label:
@@ -447,8 +442,8 @@ async def _read_holders(client: AsyncClient, path: str, row: ListedLock) -> Sequ
         return ()
 
 
-async def _read_older_workers(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
-    """Read the workers from the lock that workers of all releases hold or wait for."""
+async def _read_dispatchers(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
+    """Read the workers from the dispatchers' lock, which they hold or wait for even if they are not in their group."""
     state = await core_of(client).lock_state(path, WORKERS_MAX)
     for party in (state.holder, *state.waiters):
         if party is not None:
@@ -456,7 +451,7 @@ async def _read_older_workers(client: AsyncClient, path: str, snapshot: Snapshot
 
 
 async def _read_workers(client: AsyncClient, groups: Sequence[str], snapshot: Snapshot) -> None:
-    """Read the workers from the membership groups.  A member replaces the entry that `_read_older_workers` has made for it."""
+    """Read the workers from the membership groups.  A member replaces the entry that `_read_dispatchers` has made for it."""
     unregistered = {(worker.app, worker.owner.host, worker.owner.pid): worker for worker in snapshot.workers}
     registered = {}
     for path in groups:

@@ -34,7 +34,7 @@ RECENT_S = 24 * 3600.0
 #: The detail of a lost task with `acks_late`.
 REDELIVERED = "the broker delivers it again"
 
-#: Matches the exception with which workers of releases before 0.4 report that they have sent a task back to the broker.
+#: Matches the exception in a stored event of a release before 0.4 whose worker has sent the task back to the broker.
 _REQUEUED_EXCEPTION = re.compile(r"(?:SingletonConflict|CoordUnavailable)\(.*, '([^']*)'\)", re.DOTALL)
 
 
@@ -44,8 +44,7 @@ class Liveness:
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self._ids = {worker.info.id for worker in snapshot.workers if worker.info is not None}
-        #: The pids of workers that are not in the membership group: those of older releases, and those that the cluster has refused
-        #: to add.
+        #: The pids of workers that are not in the membership group, for example because the cluster has refused to add them.
         self._other_pids = {worker.owner.pid for worker in snapshot.workers if worker.info is None}
 
     def is_alive(self, worker: SeenWorker) -> bool:
@@ -238,8 +237,8 @@ def _is_running(delivery: Delivery, liveness: Liveness) -> bool:
     if delivery.end:
         return False
     worker = delivery.worker
-    # Workers before release 0.4 have no id, and record no event when a started task has to wait for its lock.  So a delivery on
-    # such a worker can look as if it were running when it is not.
+    # Stored events of releases before 0.4 have no worker id, and do not show when a started task had to wait for its lock.  So
+    # such a delivery can look as if it were running when it is not.
     if not worker.id:
         return False
     return delivery.started > worker.gap and liveness.is_alive(worker)

@@ -176,7 +176,7 @@ def _original_options(queued: QueuedTask, options: dict[str, Any]) -> dict[str, 
     """Return the overrides that turn the options of the current call into those of the queued task."""
     if queued.options:
         cleared = options.keys() - _OF_NEW_CALL
-    else:  # an earlier release has written the reservation, without options
+    else:  # a stored reservation of an early release has no options
         cleared = {"link", "link_error"}
 
     overrides: dict[str, Any] = {name: _DEFAULTS.get(name) for name in cleared}

@@ -97,7 +97,7 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     other_beat: Seconds = 0
     #: For a kind: how many of the last failures were on the worker of `failure`.
     failed_there: Count = 0
-    #: For a kind: when the first of the failures at the end of `recent` happened.  Release 0.5 leaves it out.
+    #: For a kind: when the first of the failures at the end of `recent` happened.  Stored rows may lack it.
     failing_since: Seconds = 0
     #: For a periodic entry: the name of its task.
     task: str = ""
@@ -206,7 +206,7 @@ def kind_key(task: str) -> str:
 
 
 def entry_key(schedule: str, entry: str) -> str:
-    """`schedule`: its path without a namespace; "" for a beat of release 0.4, which does not send it."""
+    """`schedule`: its path without a namespace; "" for a stored message that lacks it."""
     return f"entry {text_of(schedule)} {text_of(entry)}"
 
 

@@ -135,9 +135,7 @@ class QueueMeter:
         known = {}
         if former is not None:
             known = {queue.name: replace(queue, empty_at=former.last_empty(queue)) for queue in former.queues}
-            report = replace(report, server=former.server)
-            if all(worker.activity for worker in workers):
-                report = replace(report, since=former.since)
+            report = replace(report, server=former.server, since=former.since)
 
         consumed = _consumed_queues(workers)
         names = list(dict.fromkeys([*sorted(consumed), *known, *self._declared()]))

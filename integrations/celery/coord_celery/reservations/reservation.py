@@ -45,7 +45,7 @@ ANY_TASK = "*"
 
 @dataclass(frozen=True, slots=True)
 class QueuedTask:
-    """The content of a reservation.  Times are seconds of the wall clock; 0 if release 0.1.0 has written it."""
+    """The content of a reservation.  Times are seconds of the wall clock; 0 in stored data of release 0.1.0."""
 
     task_id: str
     project: Project
@@ -75,8 +75,8 @@ class QueuedTask:
     is_abandoned: bool = False
     #: Set if the task runs only in case this holder of its lock is dead.
     stands_in_for: SilentHolder | None = None
-    #: The options of the task's call, with which it is sent again (`sent_again.py`).  None: they cannot be stored.  Empty: an
-    #: earlier release has written the reservation.
+    #: The options of the task's call, with which it is sent again (`sent_again.py`).  None: they cannot be stored.  Empty: the
+    #: stored reservation is from an early release.
     options: Mapping[str, Any] | None = field(default_factory=dict)
 
     @property
@@ -201,7 +201,7 @@ class QueuedTask:
                 return None
 
             is_retry = bool(fields.get("retry"))
-            # Earlier releases store no options.  A retry cannot be sent again without them.
+            # Stored reservations of early releases have no options.  A retry cannot be sent again without them.
             default_options: dict[str, Any] | None = None if is_retry else {}
             options = fields.get("options", default_options)
             if not isinstance(options, dict):

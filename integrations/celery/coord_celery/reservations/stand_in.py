@@ -34,7 +34,7 @@ class SilentHolder:
         return cls(int(token), task_id)
 
     def headers(self) -> dict[str, str]:
-        """Return the headers of the stand-in.  To workers of earlier releases, it is a task that has joined the holder."""
+        """Return the headers of the stand-in.  If that holder still has the lock, the stand-in joins it."""
         return {STAND_IN_HEADER: self.text(), JOINED_HEADER: self.task_id}
 
     def last_hold(self, state: LockState) -> LastHolder | None:

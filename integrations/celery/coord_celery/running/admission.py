@@ -75,8 +75,9 @@ _REQUEUES_BEHIND_MAX = 3
 #: How often a task goes back to the broker for an error in a key or limit function, before it fails.
 _REQUEUES_AFTER_ERROR_MAX = 8
 
-#: The errors that mean that the cluster is unavailable.
-_OUTAGE_ERRORS = (errors.RetryableError, errors.OutcomeUnknown, errors.LostError)
+#: The errors that mean that the cluster is unavailable.  A cluster that has just opened old data raises `UnsupportedVersion` until
+#: its leader has raised the machine version.
+OUTAGE_ERRORS = (errors.RetryableError, errors.OutcomeUnknown, errors.LostError, errors.UnsupportedVersion)
 
 #: If a turn comes too early for a rate, its process sleeps for at most this many seconds, and this share of the task's time limit.
 _SLEEP_S_MAX = 1.0
@@ -94,14 +95,11 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
     """Return the outcome of a message.  If it is `WAIT`, the message is parked.  `callers`: the runs in this thread."""
     try:
         return _find_outcome(run, callers)
-    except errors.UnsupportedVersion as error:
-        logger.error("Task %s[%s] cannot run yet; upgrade the nodes first: %s", run.task.name, run.task_id, error)
-        return requeue(run.options, SingletonConflict(run.key, reason="the plugin needs newer nodes: upgrade the nodes first"))
     except (errors.WrongType, errors.LimitExceeded) as error:
         if not run.demand.key:
             raise  # the task's own function has raised it
         return requeue(run.options, SingletonConflict(run.key, reason=f"the task cannot wait in the cluster: {error}"))
-    except _OUTAGE_ERRORS as error:
+    except OUTAGE_ERRORS as error:
         return requeue(run.options, CoordUnavailable(run.key, reason=errors.failure_reason(error)))
     finally:
         arrival_order.finish(run.request)
@@ -158,7 +156,7 @@ def _identify(run: Run) -> Outcome | None:
     """
     try:
         run.identify()
-    except (errors.UnsupportedVersion, *_OUTAGE_ERRORS):
+    except OUTAGE_ERRORS:
         raise  # the function uses the cluster, and `admit` handles these errors
     except Exception as error:
         if not _is_requeued_after(run, error):
@@ -211,7 +209,7 @@ def _check_duplicate(run: Run) -> Outcome | None:
     """Return the outcome of a message that its publisher has marked as a duplicate."""
     if DUPLICATE_HEADER not in run.headers:
         return None
-    # A worker of release 0.4 ignores the header, and may have parked or retried the task.  Then other calls rely on it.
+    # Stored data: a message that release 0.4 has parked or retried can still have the header.  Then other calls rely on the task.
     if run.parked_header or run.request.retries:
         return None
     return skip(f"task {run.headers[DUPLICATE_HEADER]} was queued or running")

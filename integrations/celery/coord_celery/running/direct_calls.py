@@ -6,7 +6,6 @@ uses what a run in its own thread holds, because it cannot wait until that has e
 `wait_timeout` counts for all waits of a call together.  What a call holds when it times out is released at the end of its run.
 """
 
-import contextlib
 import math
 import time
 from collections.abc import Sequence
@@ -17,7 +16,7 @@ from coord_celery.project import Project
 from coord_celery.running import ending
 from coord_celery.running.decide import RUN, Outcome, fail, skip, timed_out
 from coord_celery.running.run_state import Phase, Run
-from coord_core import DistributedLock, DistributedSemaphore, Owner, errors
+from coord_core import DistributedLock, DistributedSemaphore, Owner
 from coord_core.client.jobs import Jobs, Part
 from coord_core.protocol.jobs import LOCK, RATE, Need
 
@@ -90,12 +89,11 @@ def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
     for need in run.demand.needs:
         paths.update(need.pauses)
 
-    with contextlib.suppress(errors.UnsupportedVersion):  # older nodes have no pauses
-        while left_s := max(map(jobs.paused_s, paths), default=0):
-            timeout_s = deadline - time.monotonic()
-            if timeout_s <= 0:
-                return timed_out(run.options, run.key)
-            time.sleep(min(left_s, timeout_s, _PAUSE_POLL_S))
+    while left_s := max(map(jobs.paused_s, paths), default=0):
+        timeout_s = deadline - time.monotonic()
+        if timeout_s <= 0:
+            return timed_out(run.options, run.key)
+        time.sleep(min(left_s, timeout_s, _PAUSE_POLL_S))
     return None
 
 

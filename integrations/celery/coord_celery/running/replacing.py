@@ -79,7 +79,7 @@ def _check_without_reservation(run: Run, own: Reservation, condition: Condition)
         return None
 
     is_sent_again = is_redelivered(run.request) or ATTEMPT_HEADER in run.headers
-    if not is_sent_again:  # it was parked with its reservation, and a worker of release 0.7 has started a newer call
+    if not is_sent_again:  # stored data: it was parked with its reservation, and release 0.7 has not recorded the newer call
         return _drop_unless_overdue(run, condition)
     if _is_held_by_newer_call(run, newest):
         return _drop_unless_overdue(run, condition)

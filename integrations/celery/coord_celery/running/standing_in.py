@@ -24,7 +24,7 @@ from coord_core.protocol.locks import LockState
 
 
 def silent_holder(run: Run) -> SilentHolder | None:
-    """Return the run that this message stands in for.  A retry has the header only if an earlier release has published it."""
+    """Return the run that this message stands in for.  A stored retry of an early release may still have the header."""
     if not run.options._locks:
         return None
     if run.is_call or run.request.retries:

@@ -73,7 +73,7 @@ class Coord:
     __slots__ = ("_run", "_task")
 
     def __init__(self, task: GuardedTask, hold: Run | None) -> None:
-        """`hold` is the run.  The argument keeps this name for compatibility."""
+        """`hold`: the run; None outside of a run."""
         self._task = task
         self._run = hold
 

@@ -14,13 +14,11 @@ delivered twice.  The second copy is dropped (`copies.py`).
 A *spare* is a call that was skipped because another task waits.  It is parked behind that task, as a new call without a result.
 That task removes it when it starts.  So the spare runs only if the task is revoked, expires or fails before its start.
 
-Workers of release 0.4 park with `Park`, under other keys in the same lot.  An ordered queue waits until the old queue of its lock
-is empty, and a grant of either release ends the turns of both (`AcquireAll.turn`, `Wait.done`).  While both releases have waiting
-tasks, their order is not promised.  An old worker does not know the id under which a spare waits.  If it gets that spare's turn and
-does not run it, the key's new queue waits for a minute.
+The lot can also have stored tasks of release 0.4, which parked all tasks with `Park`, under other keys.  An ordered queue waits
+until such a queue of its lock is empty, and a grant ends the turns of both (`AcquireAll.turn`, `Wait.done`).
 
 The cluster has the whole message, so the dispatcher does not need to know the task, its serializer or its queue.  It is a msgpack
-array: body, headers, options, and with a signing key the signature.  Release 0.1.0 ignores the signature.
+array: body, headers, options, and with a signing key the signature.
 """
 
 import math

@@ -45,17 +45,6 @@ class LongTask(msgspec.Struct, frozen=True, array_like=True):
     prefetched: Count = 0
 
 
-class DelayedTasks(msgspec.Struct, frozen=True, array_like=True):
-    """The tasks of one kind that a worker has received for much later, since it has last started one."""
-
-    name: str
-    #: Their number is at least this.
-    number: Count
-    #: When the first has arrived, and the earliest ETA.
-    since: Seconds
-    eta: Seconds
-
-
 class Freeze(msgspec.Struct, frozen=True, array_like=True):
     """A time in which the worker's main process did not run its threads or greenlets."""
 
@@ -74,21 +63,18 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     pool: str = ""
     concurrency: int = 0
     events_topic: str = ""
-    #: The queues that the worker consumes; in release 0.4, those that it was started with.
+    #: The queues that the worker consumes.
     queues: tuple[str, ...] = ()
-    #: A digest of the names and options of its guarded tasks; "" in release 0.4.
+    #: A digest of the names and options of its guarded tasks.
     definitions: str = ""
     #: Whether it takes no more messages, and waits for its running tasks.
     is_stopping: bool = False
-    #: What it does, and since when, unless that is `WORKING`.  "": its release is 0.4, which reports nothing.
+    #: What it does, and since when, unless that is `WORKING`.
     activity: str = ""
     activity_since: Seconds = 0
     #: The task that has run the longest, if that is a while.
     long_task: LongTask | None = None
     freeze: Freeze | None = None
-    #: Only workers of release 0.5 fill these two.  `celery coord workers --json` prints them.
-    delayed: DelayedTasks | None = None
-    is_overloaded: bool = False
 
     @classmethod
     def of(cls, worker: Any) -> WorkerInfo:

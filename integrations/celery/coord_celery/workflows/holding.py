@@ -260,11 +260,8 @@ class Holding:
         except errors.LockLost as error:
             reason = f"its workflow has ended, no step has run for hold={run.hold_s:g} s, or an operator has taken it ({error})"
             raise LockLost(run.path, None, reason) from None
-        except errors.RequestError as error:
+        except errors.RequestError:
             run.check(self._link.client())  # in a cluster that was recreated, the session's id can be that of any other session
-            if isinstance(error, errors.UnsupportedVersion):
-                logger.error("the workflow %s waits, because it needs machine version 5: upgrade the nodes first", run.path)
-                raise errors.Unavailable(f"upgrade the nodes first: {error}") from error
             raise
         margin_s = min(self._link.settings.lease_margin_s, run.hold_s / 5)
         self.stop_at_ns = boottime_ns() + int((lease.remaining() - margin_s) * 1e9)

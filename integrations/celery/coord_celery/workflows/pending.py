@@ -11,8 +11,8 @@ lives.
 
 A step that has recorded a successor gives it a *receipt*.  A message with a receipt runs only while its record exists: otherwise it
 is a copy of a step that has ended.  So once neither a record nor a lock is left, no such message runs any more.  Messages without a
-receipt may never have had a record.  They run anyway, and read `running`, as all steps on workers of release 0.4.0 do.  So the
-writer knows that no step runs, and need not wait for the leases of steps that were killed.
+receipt may never have had a record.  They run anyway, and read `running`.  So the writer knows that no step runs, and need
+not wait for the leases of steps that were killed.
 
 If the cluster refuses a write or does not answer, a step keeps its record.  Its process tries again in the background: it records
 the successors, removes the step's record, and releases the lock if no step is left.

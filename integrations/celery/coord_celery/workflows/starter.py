@@ -24,6 +24,7 @@ from coord_celery.errors import CoordUnavailable
 from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, random_id
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.running import finish
+from coord_celery.running.admission import OUTAGE_ERRORS
 from coord_celery.running.decide import Action, Outcome, requeue
 from coord_celery.running.results import has_followers
 from coord_celery.running.run_state import Run
@@ -222,7 +223,7 @@ def _enter_run(run: Run, path: str, on_conflict: str, hold_s: float, taken: list
             (holding,) = taken
             holding.enter()
             pending.add(link.client(), holding.run, holding.step_id)
-    except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
+    except OUTAGE_ERRORS as error:
         finish.pass_on(run, requeue(run.options, CoordUnavailable(path, None, errors.failure_reason(error))))
     except errors.CoordError:
         unpark(run.task, path)

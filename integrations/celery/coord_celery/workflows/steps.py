@@ -222,7 +222,7 @@ def on_ended(task: Task, task_id: str, state: str | None, retval: Any) -> None:
 
 def on_received(request: Any) -> None:
     if stamp_in(request.request_dict, STEP_STAMP) is None:
-        what = "comes from a worker that does not know workflows, and runs their steps without checking the lock: upgrade it"
+        what = "comes from a worker without the plugin, which runs the steps of workflows without checking the lock: call init_app"
         logger.error("Task %s[%s] %s (%s)", request.name, request.id, what, request.request_dict.get("origin"))
 
 

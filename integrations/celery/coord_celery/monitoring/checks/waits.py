@@ -129,7 +129,7 @@ def _explain_wait(gate: Gate, namespace: Namespace, *, declared_limit: int) -> _
 def _is_full(gate: Gate) -> bool:
     if "full" in gate.reasons:
         return True
-    # Release 0.4 parks tasks without a reason.
+    # Tasks that were parked with `Park` have no reason.
     return "" in gate.reasons and gate.taken >= max(1, gate.limit)
 
 
