@@ -1,8 +1,10 @@
 """The pages in a real browser: they update themselves, an operator can act, and nothing comes from another host."""
 
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from importlib import resources
 from importlib.util import find_spec
 
@@ -96,6 +98,17 @@ def test_table_stays_sorted_when_its_page_updates_and_times_name_their_zone(clus
         assert names == [f"/sorted/{name}" for name in "acdb"]
         wide.goto(f"{url}/topics/show?name=/sorted/a")
         assert wide.locator("time.moment").first.inner_text().endswith("GMT+9")
+
+
+@pytest.mark.more
+def test_durations_are_sorted_by_their_length(cluster, url, page):
+    page.set_viewport_size({"width": 1200, "height": 800})
+    with ExitStack() as clients:
+        for ttl in ("2h", "50s", "4m"):
+            clients.enter_context(coord_core.connect(f"{cluster.url}?ttl={ttl}", label=f"ttl-{ttl}")).lock(f"/{ttl}").acquire()
+        page.goto(f"{url}/sessions")
+        page.click("thead button:has-text('Lease')")
+        assert re.findall(r"ttl-(\w+)", page.inner_text("tbody")) == ["2h", "4m", "50s"]
 
 
 @pytest.mark.slow
