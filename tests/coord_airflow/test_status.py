@@ -81,8 +81,8 @@ def test_page_shows_all_holders_and_waiters_and_when_they_expire(client: coord_c
         *[("/loads", "between tasks", "holds"), ("", "working", "holds"), ("", "next", "waits")],
     ]
     assert [row[2] for row in rows[-3:]] == ["1 of 3", "2 of 3", "1 of 3"]
-    assert re.fullmatch(r"(2:00|1:5.):..", rows[4][5])
-    assert re.fullmatch(r"0:0[01]:.., unless renewed", rows[5][5])
+    assert re.fullmatch(r"2 hours( and 1 minute)?|1 hour and 5. minutes", rows[4][5])
+    assert re.fullmatch(r".* (seconds?|minutes?), unless renewed", rows[5][5])
 
 
 @pytest.mark.more
