@@ -31,6 +31,7 @@ def test_every_bug_matches_the_sources_and_uses_only_existing_names(tmp_path: Pa
             (tmp_path / f"{bug.number}_{at}_{module}.py").write_text(source, encoding="utf-8")
     assert problems == []
     command = [sys.executable, "-m", "ruff", "check", "--isolated", "--no-cache", "--select", "F821", "--output-format", "full"]
+    command += ["--target-version", "py314"]  # An annotation may name what is defined later.
     run = subprocess.run([*command, str(tmp_path)], capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr
 

@@ -85,7 +85,7 @@ def numbers_in(applied: Applied, machine: Machine) -> Iterator[int]:
         yield result.token
     elif isinstance(result, ValueWritten) and result.version == machine.index:
         yield result.version
-    # While there are nodes of an older release, waiters of semaphores keep their fencing tokens.
+    # Below machine version 4, waiters of semaphores keep their fencing tokens.
     kinds = Granted | PermitsGranted | ReadWriteGranted if machine.version == VERSION_MAX else Granted
     yield from (answer.token for _, _, answer in applied.replies if isinstance(answer, kinds))
 
