@@ -15,7 +15,7 @@ MISSING = {
     os: (
         *("fdatasync", "posix_fallocate", "posix_fadvise", "memfd_create", "eventfd", "pidfd_open", "pipe2", "copy_file_range"),
         *("getrandom", "sched_getaffinity", "sched_setaffinity", "splice"),
-        *("P_ALL", "P_PGID", "P_PID", "P_PIDFD", "WEXITED", "WNOWAIT", "WSTOPPED", "CLD_STOPPED"),
+        "P_PIDFD",
         *("O_DIRECT", "O_PATH", "O_TMPFILE", "O_NOATIME"),
     ),
     signal: ("sigtimedwait", "sigwaitinfo", "pidfd_send_signal", "SIGRTMIN", "SIGRTMAX"),
