@@ -1,5 +1,7 @@
 """A node, its console and its backup under a real systemd."""
 
+import shlex
+
 import pytest
 
 from coord_core.cli.exits import Exit
@@ -97,6 +99,41 @@ def test_unit_gives_up_on_a_damaged_directory(site):
 
     assert int(h1.unit("coord", "ExecMainStatus")) == Exit.UNUSABLE_DATA
     assert h1.unit("coord") == "failed"
+
+
+@pytest.mark.parametrize(
+    "folder",
+    ["/home/a:b", "/home/a: %h ${HOME} $$ ;#é\\n\\", "/srv/a: %h ${HOME} $$ ;#é\\n 'b' \"c\"\\"],
+    ids=["colon", "mounted", "writable"],
+)
+def test_node_runs_with_special_characters_in_its_paths(site, folder):
+    site.boot("h1", "app")
+    h1 = site.guests["h1"]
+    data_dir = shlex.quote(f"{folder}/data")
+    site.type("h1", "coord init 10.0.0.1")
+    site.type("h1", f"coord install --nodes 10.0.0.1 --data-dir {data_dir}")
+    token = site.fencing_token()
+
+    config_file = shlex.quote(f"{folder}/coord.toml")
+    h1.run(f"mv /etc/coord/coord.toml {config_file}")
+    site.type("h1", f"coord install --force --config {config_file}")
+
+    assert site.fencing_token() > token
+    h1.run(f"test -s {data_dir}/coord.db")
+    assert h1.run("systemd-analyze verify --man=no coord.service 2>&1") == ""
+
+
+def test_node_runs_from_an_environment_with_special_characters_in_its_path(site):
+    site.boot("h1", "app")
+    h1 = site.guests["h1"]
+    folder = "/home/a %h$b"
+    h1.run(f"umask 022; cp -aL /opt/coord '{folder}'; rm '{folder}/bin/coord'")
+    site.type("h1", "coord init 10.0.0.1")
+
+    h1.run(f"'{folder}/bin/python3' -m coord_core.cli.main install --nodes 10.0.0.1", stdin=site.secret)
+
+    assert folder in h1.unit("coord", "ExecStart")
+    assert site.fencing_token() > 0
 
 
 def test_service_can_be_removed_and_brought_back_until_its_data_is_deleted(site):

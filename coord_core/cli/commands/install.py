@@ -10,6 +10,7 @@ import os
 import pwd
 import re
 import select
+import shlex
 import shutil
 import socket
 import stat
@@ -78,7 +79,7 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
 
     if not only_print:
         _check_machine()
-    given, config_file = flags_by_key(flags), config_file and config_file.absolute()
+    given, config_file = flags_by_key(flags), config_file and Path(os.path.abspath(config_file))
     has_settings = any(value is not None for value in given.values())
     if config_file is not None and has_settings:
         raise click.UsageError("--config and other settings exclude each other: write them into that file")
@@ -109,7 +110,7 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
     _run_system_command("systemctl", "--quiet", "enable", "coord")
     _restart_service(settings, config)
     caveat = _check_node(settings, config)
-    status = "coord status" if config_file == CONFIG_FILE else f"COORD_CONFIG={config_file} coord status"
+    status = "coord status" if config_file == CONFIG_FILE else f"COORD_CONFIG={shlex.quote(str(config_file))} coord status"
     settings.note(f"coord: node {config.name} runs as the service coord, with {config_file}; `{status}` shows the cluster")
     if caveat:
         settings.note(f"coord: {caveat}")

@@ -370,6 +370,17 @@ def test_install_refuses_a_file_with_relative_paths(coord) -> None:
     assert "data_dir must be an absolute path" in coord("install", "--config", "own.toml", code=Exit.USAGE)
 
 
+def test_install_changes_nothing_if_the_unit_cannot_have_a_path(coord, machine, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("COORD_SECRET", A)
+    assert "control character" in coord("install", "--nodes", "h1", "--data-dir", "a\nb", code=Exit.USAGE)
+    assert (machine, [*tmp_path.iterdir()]) == ([], [])
+
+
+def test_install_takes_a_file_from_the_parent_directory(coord, installed, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir("etc")
+    assert f"--config {tmp_path}/etc/coord.toml\n" in coord("install", "--print", "--config", "../etc/coord.toml")
+
+
 def test_unit_exposes_only_the_needed_parts_of_a_home_directory(coord, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.prefix", "/home/anna/coord/.venv")
     lines = coord("install", "--print", "--nodes", "h1", "--data-dir", "/srv/my coord").splitlines()
