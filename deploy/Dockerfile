@@ -4,7 +4,7 @@
 #
 # With podman or buildah, add `--format docker`: the default format has no health check.
 
-# Any image with Python 3.11 or newer and the module venv.
+# Any image with Python 3.14 or newer and the module venv.
 ARG PYTHON_IMAGE=docker.io/library/python:3.15-slim
 
 FROM ${PYTHON_IMAGE} AS build

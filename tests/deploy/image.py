@@ -1,11 +1,12 @@
 """Builds the container image, and runs the nodes of the compose files: `python -m tests.deploy.image`; five minutes.
 
-Needs root, podman (`python3 -m scripts.deps image`) and the tools that `make test-more` installs.  The base image comes from
-Debian's packages, so that no registry of images is needed; PYTHON_IMAGE names another one.
+Needs root, podman (`python3 -m scripts.deps image`), the tools that `make test-more` installs, and micromamba, mamba or conda.  The
+base image is Debian with conda-forge's Python, so that no registry of images is needed; PYTHON_IMAGE names another one.
 """
 
 import json
 import os
+import re
 import resource
 import subprocess
 import sys
@@ -15,10 +16,13 @@ from pathlib import Path
 
 import yaml
 
+from scripts.environment import install_from_conda_forge
 from tests.deploy.charts import ROOT, TOOLS
 from tests.support.waiting import until
 
-BASE, IMAGE, PROJECT = "localhost/coord-test-python", "localhost/coord-test", "coord-test"
+#: The version of Python in the Dockerfile's own base image.
+[PYTHON] = re.findall(r"^ARG PYTHON_IMAGE=\S+:([\d.]+)", (ROOT / "deploy/Dockerfile").read_text(), re.MULTILINE)
+BASE, IMAGE, PROJECT = f"localhost/coord-test-python:{PYTHON}", "localhost/coord-test", "coord-test"
 POSTGRESQL = "localhost/coord-test-postgresql"
 _POSTGRESQL_DOCKERFILE = """
 FROM {base}
@@ -71,10 +75,12 @@ def make_base(podman: Podman, folder: Path) -> None:
     if podman("images", "--quiet", BASE):
         return
     system = folder / "system"
-    command = ["debootstrap", "--variant=minbase", "--include=python3,python3-venv,ca-certificates", "stable", str(system)]
+    command = ["debootstrap", "--variant=minbase", "--include=ca-certificates", "stable", str(system)]
     subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+    install_from_conda_forge(system / "opt/python", f"python={PYTHON}")
+    path = "ENV PATH=/usr/sbin:/usr/bin:/opt/python/bin"
     with subprocess.Popen(["tar", "-C", system, "-c", "."], stdout=subprocess.PIPE) as archive:
-        subprocess.run(["podman", "import", "--quiet", "-", BASE], stdin=archive.stdout, check=True)
+        subprocess.run(["podman", "import", "--quiet", "--change", path, "-", BASE], stdin=archive.stdout, check=True)
 
 
 def build(podman: Podman, folder: Path, base: str) -> None:
@@ -84,6 +90,7 @@ def build(podman: Podman, folder: Path, base: str) -> None:
     volumes = ["--volume", f"{AUTHORITIES}:{AUTHORITIES}:ro", "--volume", f"{trusted}:/etc/pip.conf:ro"]
     options = ["--format", "docker", "--network", "host", "--build-arg", f"PYTHON_IMAGE={base}", *volumes]
     podman("build", "--quiet", *options, "--file", f"{ROOT}/deploy/Dockerfile", "--tag", IMAGE, str(ROOT))
+    print("the image has", podman("run", "--rm", "--entrypoint", "python3", IMAGE, "--version"), end="", file=sys.stderr)
 
 
 def build_postgresql(podman: Podman, folder: Path, base: str) -> None:

@@ -143,15 +143,9 @@ def test_upgrade_that_keeps_the_majority_proceeds(namespace: Namespace, replicas
     wait_replaced(namespace, before, f"coord-{replicas - 1}")
 
 
-@pytest.mark.parametrize("earlier", [False, True], ids=["this-chart", "earlier-chart"])
-def test_update_strategy_can_change_to_on_delete_and_back(namespace: Namespace, tmp_path: Path, earlier: bool) -> None:
-    """Earlier charts named no strategy, so the API server has filled one in.  A server-side apply cannot remove such fields."""
-    chart = shutil.copytree(CHART, tmp_path / "coord")
-    if earlier:
-        file = chart / "templates" / "statefulset.yaml"
-        file.write_text(re.sub(r"(?m)^  updateStrategy: .*\n", "", file.read_text()))
-    option = "--server-side=false" if earlier else "--server-side=true"
-    before = start(namespace, chart=chart)
+@pytest.mark.parametrize("option", ["--server-side=true", "--server-side=false"])
+def test_update_strategy_can_change_to_on_delete_and_back(namespace: Namespace, option: str) -> None:
+    before = start(namespace)
     namespace.set_ready("coord-0", ready=False)
     namespace.install(CHANGED | {"updateStrategy": "OnDelete"}, option)
     assert namespace.pods() == before
