@@ -18,6 +18,8 @@ from coord_core.errors import InvalidConfig
 
 #: The unit hides these directories from the node.
 _HIDDEN_DIRECTORIES: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
+#: In the layout of docs/running.md, /opt/coord is a link to the environment of one release, and an upgrade changes the link.
+_LINKED_SCRIPT: Final = Path("/opt/coord/bin/coord")
 
 
 def unit_text(config: ServerConfig, config_file: Path) -> str:
@@ -42,6 +44,8 @@ def _program() -> list[str]:
     script = Path(sys.executable).with_name("coord")
     if not script.exists():
         return [sys.executable, "-m", "coord_core.cli.main"]
+    if os.path.realpath(_LINKED_SCRIPT) == os.path.realpath(script):
+        return [str(_LINKED_SCRIPT)]
     return [str(script)]
 
 

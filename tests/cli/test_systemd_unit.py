@@ -82,6 +82,16 @@ def test_program_that_systemd_would_not_start_is_refused(environment, name):
         unit_lines()
 
 
+@pytest.mark.parametrize(("linked", "started"), [("coord-new", "coord"), ("coord-old", "coord-new")])
+def test_unit_names_the_link_only_if_it_leads_to_this_environment(environment, tmp_path, monkeypatch, linked, started):
+    """With the environment's own path, the node would keep its release when an upgrade changes the link."""
+    monkeypatch.setattr(systemd_unit, "_LINKED_SCRIPT", tmp_path / "coord/bin/coord")
+    environment("coord-old")
+    environment("coord-new")
+    (tmp_path / "coord").symlink_to(linked)
+    assert f"ExecStart={tmp_path}/{started}/bin/coord server --config /etc/coord/coord.toml" in unit_lines()
+
+
 def test_relative_link_to_python_is_mounted_by_its_normal_path(environment, tmp_path, monkeypatch):
     monkeypatch.setattr(systemd_unit, "_HIDDEN_DIRECTORIES", (str(tmp_path),))
     (environment("venv") / "bin/python").symlink_to("../../python/bin/python3")

@@ -37,8 +37,6 @@ exec "$@"
 """,
     "bin/systemctl": f'PYTHONPATH={ROOT} exec {sys.executable} -m tests.deploy.service "$@"\n',
     "bin/journalctl": f'[ "$1 $2 $3" = "-u coord -g" ] && exec grep -e "$4" {HERE}/journal\n',
-    # A stub for pip that installs nothing, because the release under test is already in place.
-    "opt/coord/bin/pip": '[ "$*" = "install ." ]\n',
     # On a busy machine, the default of 10 s may not be enough for a request.
     "opt/coord/bin/coord": f'exec {" ".join(COORD)} --timeout {TIMEOUT_S:g}s "$@"\n',
 }

@@ -80,6 +80,13 @@ def test_chart_app_version_equals_the_project_version() -> None:
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == project["version"]
 
 
+@pytest.mark.parametrize("page", ["deploy/README.md", "docs/running.md", "docs/upgrade.md"])
+def test_commands_of_the_manual_install_this_release(page: str) -> None:
+    """With the name of the last release, an upgrade would overwrite the environment or the image that is in use."""
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    assert set(re.findall(r"(?:-m venv /opt/coord-|docker push \S+:)(\S+)", (ROOT / page).read_text())) == {version}
+
+
 def test_alert_rules_are_those_of_the_manual() -> None:
     """The chart has a link to the file.  Prometheus must scrape each cluster as a job whose name starts with coord."""
     objects = render(**FULL)

@@ -115,10 +115,10 @@ def reload_files(admin: Administrator) -> None:
             admin.do(node, "systemctl reload coord")
 
 
-def upgrade(admin: Administrator) -> None:
+def hold_the_machine_version(admin: Administrator) -> None:
     version = admin.status()["machine_version"]
     for node in admin.nodes:
-        admin.do(node, "systemctl stop coord && (umask 022 && /opt/coord/bin/pip install .)")
+        admin.do(node, "systemctl stop coord")
         admin.configure(node, hold_version=str(version))
         admin.do(node, "systemctl start coord")
         admin.do(node, "coord status")
@@ -145,7 +145,7 @@ OPERATIONS = (
     renew_a_certificate,
     change_the_authority,
     reload_files,
-    upgrade,
+    hold_the_machine_version,
     Administrator.back_up,
 )
 

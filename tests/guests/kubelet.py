@@ -22,6 +22,7 @@ from tests.guests import manual, system
 from tests.guests.container import Container
 from tests.guests.guest import Guest
 from tests.guests.network import Network
+from tests.guests.site import INSTALL_PYTHON
 from tests.guests.system import FOLDER, PREVIOUS_SOURCE, ROOT, SOURCE, SYSTEM
 from tests.support.waiting import until
 
@@ -207,6 +208,7 @@ def main() -> None:
     with ExitStack() as cleanup:
         network = Network(cleanup)
         guest = Container("h1", network, [build_layer(network.folder)])
+        manual.Reader({"h1": guest}).follow(INSTALL_PYTHON, on="h1")
         start_kubernetes(guest)
         try:
             follow_page(guest)

@@ -160,12 +160,12 @@ END
 
 push() { # imitates deploy/Dockerfile, without the drivers for databases
     local source=$1 name=$2
-    python3 -m venv --clear /opt/coord
+    /opt/coord-python*/bin/python3 -m venv --clear /opt/coord
     /opt/coord/bin/pip install --quiet "$source[console]"
     ln -sf /opt/coord/bin/coord /usr/local/bin/coord
     install -D -m 644 "$source/deploy/coord.toml" image/etc/coord/coord.toml
     install -d -o 10001 -g 10001 -m 700 image/var/lib/coord
-    tar -cf coord.tar -C / opt/coord -C "$PWD/image" etc var
+    tar -cf coord.tar -C / opt -C "$PWD/image" etc var
     import_image "$name" '{"Entrypoint": ["coord"], "Cmd": ["server"], "User": "10001:10001",
         "Env": ["PATH=/opt/coord/bin:/usr/bin", "COORD_CONFIG=/etc/coord/coord.toml", "PYTHONUNBUFFERED=1"]}' debian.tar coord.tar
 }

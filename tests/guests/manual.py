@@ -14,7 +14,10 @@ _COMMAND = re.compile(r"^(\w*)\$ ((?:.*\\\n)*.*)$", re.MULTILINE)
 
 
 def section(place: str) -> str:
-    """Return the text from a heading to the next one.  `place`: as in "docs/running.md: One machine"."""
+    """Return the text from a heading to the next one.
+
+    `place`: as in "docs/running.md: One machine".  The page is in the checkout, unless its path is absolute.
+    """
     page, _, heading = place.partition(": ")
     _, *parts = _HEADING.split((CHECKOUT / page).read_text())
     texts = dict(zip(parts[1::3], parts[2::3], strict=True))

@@ -1,22 +1,32 @@
 """The machines of one test, and the steps of the manual that several tests begin with."""
 
+import json
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
 from coord_core.cli.exits import Exit
 from tests.guests.container import Container
-from tests.guests.manual import Reader
+from tests.guests.manual import Reader, mentioned
 from tests.guests.network import Network
+from tests.guests.system import SOURCE, inside
 
 NODES = ("h1", "h2", "h3")
+INSTALL_PYTHON = "docs/running.md: Install Python"
+SWITCH = "docs/upgrade.md: 2. Switch the nodes"
 
 
 def install_coord(network: Network, source: str) -> Path:
-    """Install the programs of a release, and return the layer that has them."""
+    """Install the programs of a release by its own manual, and return the layer that has them."""
     guest = Container("h1", network)
-    Reader({"h1": guest}).follow("docs/running.md: Install coord", on="h1", source=source)
-    guest.run("umask 022; /opt/coord/bin/pip install redis packaging")  # for Celery's workers
+    reader = Reader({"h1": guest})
+    if source == SOURCE:
+        reader.follow(INSTALL_PYTHON, on="h1")
+        guest.run(mentioned(INSTALL_PYTHON, "micromamba update -y --all --always-copy -p /opt/coord-python3.15 -c conda-forge"))
+        reader.follow("docs/running.md: Install coord", on="h1")
+        guest.run("umask 022; /opt/coord/bin/pip install redis packaging")  # for Celery's workers
+    else:
+        reader.follow(f"{inside(source)}/docs/running.md: Install coord", on="h1", source=source)
     guest.halt()
     return guest.changes
 
@@ -50,6 +60,16 @@ class Site(Reader):
 
     def add_console_and_backup(self, name: str = "h1", **source: str) -> None:
         self.follow("docs/running.md: Add the console and a nightly backup", on=name, **source)
+
+    def prepare_upgrade(self, name: str) -> None:
+        """Follow the steps of an upgrade that come before the node stops."""
+        assert self.follow("docs/upgrade.md: Before you start", on=name) == '"machine_version": 6'
+        self.follow(INSTALL_PYTHON, on=name)
+        self.follow("docs/upgrade.md: 1. Build the new environment", on=name)
+
+    def releases(self) -> list[str]:
+        """Return the release that each node reports."""
+        return [node["version"] for node in json.loads(self.coord("-o json status"))["nodes"]]
 
     def wait_until_healthy(self) -> None:
         self.guests["h1"].wait_for("coord status --check")

@@ -4,13 +4,16 @@ import shlex
 
 import pytest
 
+from coord_core import __version__
 from coord_core.cli.exits import Exit
 from tests.guests import manual
-from tests.guests.system import PREVIOUS_SOURCE
+from tests.guests.site import SWITCH
+from tests.guests.system import PREVIOUS_RELEASE, PREVIOUS_SOURCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 CONSOLE_ANSWERS = "curl --fail --cacert <(coord tls ca) https://10.0.0.1:7490/livez"
+AUTHORITIES = "-c 'import ssl; print(len(ssl.create_default_context().get_ca_certs()))'"
 
 
 def test_node_and_console_come_back_after_a_reboot_and_a_long_lease_outlasts_it(site):
@@ -28,18 +31,56 @@ def test_node_and_console_come_back_after_a_reboot_and_a_long_lease_outlasts_it(
     assert h1.run("systemctl is-system-running") == "running"
 
 
-def test_upgrade_from_the_last_release_works_with_a_strict_umask(previous_site):
+def check_programs(site, release, environment):
+    """Check that the node, the console, the command and the backup run one release, and that the lock is still held."""
+    h1 = site.guests["h1"]
+    assert site.releases() == [release]
+    assert release in h1.run("coord --version")
+    h1.wait_for(CONSOLE_ANSWERS)
+    for unit in ("coord", "coord-console"):
+        h1.run(f"grep --quiet --fixed-strings {environment}/lib /proc/{h1.unit(unit, 'MainPID')}/maps")
+    h1.run("systemctl start coord-backup")
+    site.check_held(["job"])
+
+
+def test_upgrade_from_the_last_release_and_the_way_back_work_with_a_strict_umask(previous_site):
     site = previous_site
     h1 = site.set_up_one_machine()
     site.add_console_and_backup(source=PREVIOUS_SOURCE)
-    site.hold(["job"], url=f"{site.url}&ttl=10m")  # the only node is down while pip works
+    site.hold(["job"], url=f"{site.url}&ttl=10m")  # a busy host can take longer than the default TTL to restart the only node
+    assert h1.run("/opt/coord/bin/python3 --version").startswith("Python 3.11.")
+    invocation = h1.unit("coord", "InvocationID")
 
-    site.follow("docs/upgrade.md: Nodes", on="h1")
-    h1.run(manual.mentioned("docs/upgrade.md: Nodes", "systemctl restart coord-console"))
+    site.prepare_upgrade("h1")
+    assert h1.unit("coord", "InvocationID") == invocation
+    check_programs(site, PREVIOUS_RELEASE, "/opt/coord")
 
-    site.check_held(["job"])
-    h1.wait_for(CONSOLE_ANSWERS)
-    h1.run("systemctl start coord-backup")
+    site.follow(SWITCH, on="h1")
+    check_programs(site, __version__, f"/opt/coord-{__version__}")
+    assert h1.run(f"/opt/coord/bin/python3 {AUTHORITIES}") == h1.run(f"/usr/bin/python3 {AUTHORITIES}")
+    token = site.fencing_token()
+
+    site.follow("docs/upgrade.md: Go back", on="h1")
+    check_programs(site, PREVIOUS_RELEASE, f"/opt/coord-{PREVIOUS_RELEASE}")
+    assert site.fencing_token() > token
+
+    site.follow(SWITCH, on="h1")
+    h1.run(manual.mentioned("docs/upgrade.md: 3. Finish", f"rm -rf /opt/coord-{PREVIOUS_RELEASE}"))
+    h1.run("coord install")  # it refuses a unit that differs from its own
+    check_programs(site, __version__, f"/opt/coord-{__version__}")
+
+
+def test_new_installation_is_upgraded_by_the_same_commands(site):
+    """This release plays the next one, in an environment with another name."""
+    site.set_up_one_machine()
+    site.add_console_and_backup()
+    site.hold(["job"], url=f"{site.url}&ttl=10m")
+
+    for place in ("docs/upgrade.md: 1. Build the new environment", SWITCH):
+        script = "\n".join(command for _, command in manual.commands(place))
+        site.type("h1", script.replace(f"coord-{__version__}", "coord-next"))
+
+    check_programs(site, __version__, "/opt/coord-next")
 
 
 def test_certificate_of_the_console_has_an_address_that_comes_up_late(site):

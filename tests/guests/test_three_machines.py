@@ -2,10 +2,12 @@
 
 import pytest
 
+from coord_core import __version__
 from coord_core.cli.exits import Exit
 from tests.guests import manual
 from tests.guests.guest import ADDRESSES
-from tests.guests.site import NODES
+from tests.guests.site import NODES, SWITCH
+from tests.guests.system import PREVIOUS_RELEASE, PREVIOUS_SOURCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -52,20 +54,21 @@ def test_lock_is_kept_through_a_rolling_restart_and_a_reboot_of_the_leader(site)
     site.check_held(["job"])
 
 
-def test_lock_is_kept_through_an_upgrade_from_the_last_release(previous_site):
+def test_lock_is_kept_through_an_upgrade_from_the_last_release_and_the_way_back(previous_site):
     site = previous_site
     site.set_up_three_machines()
-    site.hold(["job"])
-    place = "docs/upgrade.md: Nodes"
-
     for name in NODES:
-        for _, command in manual.commands(place):
-            fails_until_the_end = command.startswith("coord doctor") and name != NODES[-1]
-            if not fails_until_the_end:
-                site.type(name, command)
+        site.add_console_and_backup(name, source=PREVIOUS_SOURCE)
+        site.prepare_upgrade(name)
+    site.hold(["job"])
 
-    site.wait_until_healthy()
-    site.check_held(["job"])
+    for place, release in ((SWITCH, __version__), ("docs/upgrade.md: Go back", PREVIOUS_RELEASE)):
+        for name in NODES:
+            site.follow(place, on=name)
+            site.guests[name].wait_for(manual.mentioned(SWITCH, "coord status --check"))
+        assert site.releases() == [release] * len(NODES)
+        site.guests["h1"].run(manual.mentioned("docs/upgrade.md: 3. Finish", "coord doctor"))
+        site.check_held(["job"])
 
 
 def test_lost_machine_is_replaced_while_a_lock_is_held(site):
