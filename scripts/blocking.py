@@ -64,8 +64,8 @@ REPLACEMENTS = {
     "handler: Function or coroutine function.": "handler: Runs on a thread of its own.",
     "None: 64 for a coroutine function; 1 for a plain function, which runs on a thread of its own.": "None: 1.",
 }
-#: The methods that `BaseClient` has.
-LEFT_OUT = {"AsyncClient": {"abandon", "close", "hand_off", "session", "wait_connected"}}
+#: The methods that `BaseClient` has, and those that make the async client a coroutine.
+LEFT_OUT = {"AsyncClient": {"abandon", "close", "hand_off", "session", "wait_connected", "send", "throw"}}
 #: The modules of the names that only the blocking forms use.
 EXTRA_IMPORTS = {
     "Blocking": f"{PACKAGE}.blocking.bridge",

@@ -12,7 +12,6 @@ from functools import cached_property
 from types import TracebackType
 from typing import Any, NoReturn, Self
 
-from coord_core.aliases import released_names, released_names_of
 from coord_core.client import arguments
 from coord_core.client.arguments import (
     IntLike,
@@ -54,16 +53,7 @@ SAMPLES_S_MAX = 6 * 3600
 
 logger = logging.getLogger("coord.client")
 
-#: The members of `Core` that earlier releases had on the client itself.
-_RELEASED_NAMES = """
-    believes_held check_caller_works check_loop check_timeout_ms driver end_work full_path holds_anything is_detached is_over
-    lease_deadline_ms lease_left_ms leave_work lock_state own_host revocation running_loop start_work url why_lost work_returned
-    callbacks claimed consumers dropped on_closed reads_writes sharing
-"""
 
-
-@released_names("send throw")  # `asyncio.create_task(connect_async(url))` needs a coroutine
-@released_names_of("_core", Core, _RELEASED_NAMES)
 class AsyncClient(AsyncResourceFactory):
     """A client of one cluster, for asyncio: returns handles of locks, elections, topics etc.
 
@@ -411,11 +401,12 @@ class AsyncClient(AsyncResourceFactory):
         yield from ()
         return self
 
-    def _send(self, value: object) -> NoReturn:
+    # With `send`, `throw` and `close`, asyncio takes the client for a coroutine, as `asyncio.create_task(connect_async(url))` needs.
+    def send(self, value: object) -> NoReturn:
         asyncio_loop()
         raise StopIteration(self)
 
-    def _throw(self, error: BaseException, *_: object) -> NoReturn:
+    def throw(self, error: BaseException, *_: object) -> NoReturn:
         raise error
 
     async def __aenter__(self) -> Self:

@@ -8,7 +8,6 @@ same work, the later one takes over.
 import os
 from dataclasses import dataclass
 
-from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import check_int, text
 from coord_core.client.session.settings import DetachedConfig
@@ -16,7 +15,6 @@ from coord_core.errors import InvalidRequest
 from coord_core.protocol.commands import ACTOR_BYTES_MAX, INSTANCE_BYTES_MAX, Attempt
 
 
-@released_names("config")
 @dataclass(frozen=True, slots=True)
 class Detached:
     """Names a session that outlives its process, for work that another process continues.

@@ -73,4 +73,4 @@ def commit_without_rewind(subscription: Subscription[Any]) -> None:
 
 async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> TopicFetched:
     """Fetch one batch of a topic's records, with its first and next offset."""
-    return await topic._fetch(start, None, records_max)
+    return await topic._fetch(start, records_max)

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import NoReturn
 
-from coord_core.aliases import released_names
 from coord_core.client.arguments import function
 from coord_core.client.runtime.shared_lease import shared_deadline_s
 from coord_core.client.session.session import ClientSession, SessionState
@@ -14,7 +13,6 @@ from coord_core.system import clocks
 from coord_core.types import AttachmentId, SessionId
 
 
-@released_names("bind", listeners="_state_listeners", break_listeners="_lock_listeners")
 class SessionView:
     """The session of a client, as `client.session`.
 

@@ -9,12 +9,8 @@ CLASS_PAIRS = [
     *[(getattr(coord_core, name), getattr(coord_core, name[5:])) for name in coord_core.__all__ if name.startswith("Async")],
     (Consumer, Subscription),
 ]
-#: By class: the names of earlier releases that still work, but that editors and the reference don't show.
-INTERNAL_MEMBERS = {
-    kind.__name__: {name for base in kind.__mro__ for name, it in vars(base).items() if type(it).__module__ == "coord_core.aliases"}
-    for pair in CLASS_PAIRS
-    for kind in pair
-}
+#: By class: the public names that only asyncio calls, and that the reference does not show.
+INTERNAL_MEMBERS = {"AsyncClient": {"send", "throw"}}
 
 
 def methods_of(kind):

@@ -273,7 +273,7 @@ FACTORIES: dict[str, Callable[[Client, str], Any]] = {
 #: The record classes that an application creates itself, each with a call that uses it.
 RECORDS: dict[type, Callable[[Client, str, Any], Any]] = {
     coord_core.Job: lambda client, path, job: client.lock(path).try_lock(job=job),
-    coord_core.Detached: lambda client, path, detached: Client(client._inner.url, detached=detached).close(0),
+    coord_core.Detached: lambda client, path, detached: Client(client._inner._core.url, detached=detached).close(0),
     coord_core.OutgoingMessage: lambda client, path, message: client.topic(path).publish_all([message]),
 }
 _path_numbers = itertools.count(1)
@@ -281,7 +281,7 @@ _path_numbers = itertools.count(1)
 
 def new_client(client: Client, **options: Any) -> Client:
     """Return a client that the call may close."""
-    found = Client(client._inner.url, **options)
+    found = Client(client._inner._core.url, **options)
     found.wait_connected(TIMEOUT_S)
     return found
 
@@ -362,7 +362,7 @@ class Scenario:
     def check(self) -> None:
         """Check that the client's lock and its waiting call are unaffected, also on the next connection."""
         self.held.check()
-        driver = self.client._inner.driver()
+        driver = self.client._inner._core.driver()
         connection = driver.connector.connection
         assert connection is not None
         driver.loop.call_soon_threadsafe(connection.transport.abort)

@@ -502,7 +502,7 @@ def test_waiting_iteration_ends_when_the_client_closes(kind: Any) -> None:
 
     client = coord_core.Client("coord://127.0.0.1:1")
     with ThreadPoolExecutor(1) as threads:
-        pending = threads.submit(list, kind(client, Inner()))
+        pending = threads.submit(list, kind(client._client, Inner()))
         assert waits.wait(TIMEOUT_S)
         client.close()
         assert pending.result(TIMEOUT_S) == []

@@ -24,7 +24,7 @@ def inner(client: Any) -> Any:
 async def start_closing(shell: Shell, client: Any, timeout: float | None) -> asyncio.Future[None]:
     """Return when the client takes no more calls."""
     closing = shell.start(client.close, timeout)
-    await until_async(lambda: inner(client).is_over())
+    await until_async(lambda: inner(client)._core.is_over())
     return closing
 
 
@@ -122,7 +122,7 @@ async def test_listener_that_runs_when_the_client_closes_can_finish_its_work(she
     await shell.go(client.topic("/t").on_message, work if isinstance(shell, SyncShell) else work_async, "earliest")
     await until_async(started.is_set)
     close = shell.start(client.close, None)
-    await until_async(lambda: all(consumer._closed for consumer in inner(client).consumers))
+    await until_async(lambda: all(consumer._closed for consumer in inner(client)._core.consumers))
     closing.set()
     await close
     assert await shell.go(other.counter("/done").get) == 1
@@ -184,7 +184,7 @@ async def test_client_closes_although_the_caller_of_close_is_cancelled(what: str
     grant = await shell.go(client.lock("/x").acquire)
     stuck = _StuckConsumer()
     if what == "consumer":
-        client.consumers.add(stuck)
+        client._core.consumers.add(stuck)
     else:
         fake.delay()
         call = shell.start(client.value("/x").get)
@@ -206,7 +206,7 @@ async def test_close_that_is_cancelled_does_not_wait_for_a_dead_cluster(shell: S
     client = shell.connect(fake.addresses)
     await shell.go(client.wait_connected)
     stuck = _StuckConsumer()
-    client.consumers.add(stuck)
+    client._core.consumers.add(stuck)
     fake.holds = True
     closing = shell.start(client.close, None)
     await asyncio.sleep(0)
@@ -222,7 +222,7 @@ async def test_client_whose_event_loop_ends_as_it_closes_ends_its_session(fake: 
     async def use() -> None:
         client, stuck = AsyncClient(f"coord://{fake.addresses[0]}"), _StuckConsumer()
         await client.lock("/x").acquire()
-        client.consumers.add(stuck)
+        client._core.consumers.add(stuck)
         closing = asyncio.ensure_future(client.close(None))
         await asyncio.sleep(0)
         closing.cancel()
@@ -257,7 +257,7 @@ async def test_acquire_granted_as_the_client_closes_raises_session_closed(shell:
     fake.delay()
     acquiring = shell.start(client.lock("/x").acquire)
     await until_async(lambda: bool(fake.delayed))
-    driver = client.driver()
+    driver = client._core.driver()
     driver.connector.connection.data_received(encode_messages(message for _, message in fake.delayed or ()))
     driver.session.close(clock_ms())
     with pytest.raises(SessionClosed):

@@ -164,7 +164,7 @@ async def test_member_notices_the_end_of_its_lease_at_once(fake: FakeCluster, mo
     async with coord_core.connect_async(f"coord://{fake.addresses[0]}") as client:
         member = await client.group("/x").join()
         assert member.is_member_locally()
-        monkeypatch.setattr("coord_core.client.resources.group.clock_ms", client.lease_deadline_ms)
+        monkeypatch.setattr("coord_core.client.resources.group.clock_ms", client._core.lease_deadline_ms)
         assert not member.is_member_locally()
 
 

@@ -173,7 +173,7 @@ async def test_clients_of_a_process_read_the_systems_authorities_once(shell: Asy
     monkeypatch.setattr(ssl, "create_default_context", count)
     for _ in range(3):
         async with AsyncClient("coords://127.0.0.1:1") as client:
-            client.driver()
+            client._core.driver()
     assert len(created) <= 1
 
 
@@ -191,7 +191,7 @@ async def test_client_stops_reconnecting_after_close_has_timed_out(fake: FakeClu
     """Its session expires by itself, and the client stops reconnecting in the background."""
     client = shell.connect(fake.addresses)
     await client.wait_connected()
-    driver = client.driver()
+    driver = client._core.driver()
     fake.holds = True
     await client.close(0.01)
     assert not driver.finished.done()
@@ -209,7 +209,7 @@ async def test_cancelled_acquire_raises_cancelled_error_even_if_the_client_close
     """The grant has ended with the session: there is nothing to release, and no error may replace the cancellation."""
     client = shell.connect(fake.addresses)
     await client.wait_connected()
-    driver = client.driver()
+    driver = client._core.driver()
     resolve = driver._resolve_futures
     acquiring = asyncio.create_task(client.lock("/a").acquire())
 
@@ -244,9 +244,9 @@ async def test_error_in_the_lease_callback_does_not_extend_the_lease(
     grant = await client.lock("/a").acquire()
     assert grant is not None
     until_s = clock_ms() / 1000 + 0.5
-    client.driver().refresh_lease()
+    client._core.driver().refresh_lease()
     works = False
-    client.driver().refresh_lease()
+    client._core.driver().refresh_lease()
     await until_async(lambda: client.session.state is SessionState.LOST)
     assert not grant.is_held_locally()
     assert caplog.text.count("the board is gone") == 1

@@ -51,7 +51,7 @@ class Work:
         lease = client.detached_lease(PATH, token, session)
         await lease.extend(HOUR_S)
         # The cluster waits for one TTL in any case.  So give the session a short one, in a process that dies at once.
-        await client.driver().command(OpenDetached("/test/job", Attempt(1), SESSION_TTL_MS_MIN, Owner("", 1, ""), b"dies"))
+        await client._core.driver().command(OpenDetached("/test/job", Attempt(1), SESSION_TTL_MS_MIN, Owner("", 1, ""), b"dies"))
         self.started.set_result((token, session))
 
         async def is_lost():

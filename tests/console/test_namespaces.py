@@ -221,7 +221,7 @@ async def test_page_of_a_broken_lock_shows_the_operator_who_broke_it(start, conn
     browser = await visitor("anna", "/shop")
     for name, when in (("broken", ""), ("asked", "wait"), ("closed", "")):
         await browser.post(f"/locks/break?name=/{name}&token={tokens[name]}", {"reason": "it hangs", "when": when})
-        while (state := await root.lock_state(f"/{name}", 0)).closed or (state.holder and not state.breaking):
+        while (state := await root._core.lock_state(f"/{name}", 0)).closed or (state.holder and not state.breaking):
             pass
         why = explain_last_holder(state.last) if state.last else explain_lock(name, state, None)
         assert "token anna in the console (over HTTP from 127.0.0.1)" in why

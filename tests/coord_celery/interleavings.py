@@ -13,12 +13,13 @@ from celery import Celery
 from coord_celery.cleanup import CleanupThread
 from coord_celery.running import finish
 
-from coord_core import Client, DistributedLock, DistributedValue, ParkingLot
+from coord_core import DistributedLock, DistributedValue, ParkingLot
+from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.jobs import Jobs
 
 #: The methods that send a request.  A simulated process pauses before each of them, so that another process can run.
 REQUESTS = (
-    (Client, "gather"),
+    (Bridge, "gather"),
     (DistributedValue, "get", "set", "compare_and_set", "delete"),
     (DistributedLock, "acquire", "release", "holder", "closure"),
     (Jobs, "acquire", "release"),

@@ -137,7 +137,7 @@ class Actor:
         return self._run_operation(key, ValueSet(key, value.encode(), expected=expected))
 
     def _run_operation(self, key: str, operation: ValueSet | ValueDelete) -> Awaitable[Any]:
-        return self._client.driver().run(operation, key, self._client.value(key))
+        return self._client._core.driver().run(operation, key, self._client.value(key))
 
     async def _record_value_result(self, key: str, number: int, answer: Awaitable[Any]) -> bool:
         result = await self._result_or_error(number, answer)
@@ -314,7 +314,7 @@ class Actor:
         task = asyncio.ensure_future(answer)
         await asyncio.sleep(self._rng.choice((0, 0, 0.001, 0.005)))
         with contextlib.suppress(CoordError):
-            connection = self._client.driver().connector.connection
+            connection = self._client._core.driver().connector.connection
             if connection is not None and connection.transport is not None:
                 connection.transport.abort()
         return await task

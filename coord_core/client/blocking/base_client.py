@@ -4,7 +4,6 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self
 
-from coord_core.aliases import released_names_of
 from coord_core.client.arguments import Seconds
 from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.client import AsyncClient
@@ -16,7 +15,6 @@ from coord_core.client.view import SessionView
 from coord_core.system import forks
 
 
-@released_names_of("_client", Bridge, "acquire end gather run send")
 class BaseClient:
     """The base class of `Client`."""
 

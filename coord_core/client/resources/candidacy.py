@@ -53,7 +53,7 @@ class AsyncCandidacy:
     def __init__(self, client: Core, path: str, entered: Entered, *, reports_end: bool = False) -> None:
         self.path = path
         self.candidate = entered.candidate
-        self._client: Core = getattr(client, "_core", client)  # the released constructor takes an `AsyncClient`, too
+        self._client = client
         self._full_path = client.url.namespace + path
         self._epoch: Epoch | None = entered.epoch or None
         self._listeners = client.driver().on_revocation

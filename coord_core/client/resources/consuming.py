@@ -21,7 +21,6 @@ from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
-from coord_core.aliases import released_names
 from coord_core.client.arguments import Seconds, timeout_seconds
 from coord_core.client.resources.consumer_group import Position, Sharing
 from coord_core.client.resources.feed import Feed, Item, subscribe
@@ -130,7 +129,6 @@ class Source[M](Protocol):
         """Return the number and the end offset of the topic or parking lot."""
 
 
-@released_names("take take_back listening has_plain_listener", end="_start_closing")
 class Consumer[M](AsyncIterator[M]):
     """The messages of a topic, or the work of a parking lot, one after the other.
 

@@ -113,7 +113,7 @@ class AsyncJoinedMember:
     def __init__(self, client: Core, path: str, joined: Joined, callbacks: Callbacks, rejoiner: Rejoiner | None = None) -> None:
         self.path = path
         self.unacknowledged = joined.unacknowledged
-        self._client: Core = getattr(client, "_core", client)  # the released constructor takes an `AsyncClient`, too
+        self._client = client
         self._full_path = client.url.namespace + path
         self._callbacks = callbacks
         # None: this member does not join again.

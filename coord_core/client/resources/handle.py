@@ -68,7 +68,7 @@ class Handle:
 
     def __init__(self, client: Core, path: str) -> None:
         self.path = path
-        self._core: Core = getattr(client, "_core", client)  # the released constructors take an `AsyncClient`, too
+        self._core = client
         self._full_path = client.url.namespace + path
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import Data, IntLike, ResourcePath, Seconds, check_bool, check_int, check_limit, text
 from coord_core.client.core import Core
@@ -165,7 +164,6 @@ class ParkingStatus:
     keys: tuple[ParkedKeyStatus, ...]
 
 
-@released_names("driver fetch full_path stand_by")
 @made_by("parking")
 class AsyncParkingLot(Handle):
     """A parking lot: stores work that waits for a lock, and hands it out when it is free.

@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import (
     Data,
@@ -90,7 +89,6 @@ _FETCH_BATCH_SIZE, _GROUP_FETCH_BATCH_SIZE = 1_000, 100
 _TIME_MARGIN_MS = 500
 
 
-@released_names("consumer_group driver fetch full_path locate")
 @made_by("topic")
 class AsyncDistributedTopic(Handle):
     """A topic: messages in order, stored by every node until the retention removes them.
@@ -291,7 +289,7 @@ class AsyncDistributedTopic(Handle):
         if ago_ms is not None:
             number, start = await self._locate_time(ago_ms)
         while len(found) < most:
-            fetched = await self._fetch(start, None, min(most - len(found), FETCH_RECORDS_MAX))
+            fetched = await self._fetch(start, min(most - len(found), FETCH_RECORDS_MAX))
             if number not in (None, fetched.topic):
                 break  # The topic was deleted meanwhile.
             number = fetched.topic
@@ -486,10 +484,9 @@ class AsyncDistributedTopic(Handle):
         """Undo a claim. If this client was the group's consumer before, it still is."""
         await self._consumer_group(group).release(only_new=True)
 
-    async def _fetch(self, start: int, ago_ms: int | None, records_max: int) -> TopicFetched:
-        """Fetch records once, as `TopicFetch` describes.  Only callers of the released name `fetch` pass `ago_ms`."""
-        query = TopicFetch(self._full_path, start, records_max, ago_ms=ago_ms)
-        fetched: TopicFetched = await self._client.driver().ask(query)
+    async def _fetch(self, start: int, records_max: int) -> TopicFetched:
+        """Fetch records once, as `TopicFetch` describes."""
+        fetched: TopicFetched = await self._client.driver().ask(TopicFetch(self._full_path, start, records_max))
         return fetched
 
     def _parse_fence(self, fence: tuple[ResourcePath, IntLike] | None) -> Fence | None:
@@ -502,7 +499,7 @@ class AsyncDistributedTopic(Handle):
         """Return the position that an offset or an age stands for."""
         if ago_ms is not None:
             return await self._locate_time(ago_ms)
-        fetched = await self._fetch(start, None, 1)
+        fetched = await self._fetch(start, 1)
         return Position(fetched.topic, fetched.next - len(fetched.records))
 
     async def _locate_time(self, ago_ms: int) -> Position:
@@ -511,12 +508,12 @@ class AsyncDistributedTopic(Handle):
         A fetch by age would only find the message's block, and would count the age from the arrival of the request.
         """
         asked_ms = clock_ms()
-        first = await self._fetch(EARLIEST, None, 1)
+        first = await self._fetch(EARLIEST, 1)
         from_ms = first.time_ms - (clock_ms() - asked_ms) - ago_ms - _TIME_MARGIN_MS
         low, high = first.earliest, first.end
         while low < high:
             middle = (low + high) // 2
-            fetched = await self._fetch(middle, None, 1)
+            fetched = await self._fetch(middle, 1)
             if fetched.topic != first.topic:
                 return Position(fetched.topic, 0)  # all messages of the next topic are newer than this call
             if fetched.records and fetched.records[0].time_ms < from_ms:
@@ -566,7 +563,7 @@ class _TopicSource:
         await self._topic._consumer_group(self._group).commit(offset, topic=self._number, missed=missed)
 
     async def fetch(self, start: int) -> Fetched[TopicMessage]:
-        fetched = await self._topic._fetch(start, None, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)
+        fetched = await self._topic._fetch(start, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)
         found = [(message.offset, message) for message in messages(fetched)]
         missed = max(0, fetched.earliest - start) if start >= 0 else 0
         return Fetched(fetched.topic, found, fetched.next, fetched.end, missed)

@@ -8,7 +8,6 @@ from enum import Enum
 from itertools import islice
 from typing import NamedTuple
 
-from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import Data, IntLike, check_int, short_repr
 from coord_core.errors import InvalidRequest, LimitExceeded
@@ -148,7 +147,6 @@ class TopicStatus:
     groups: tuple[GroupStatus, ...]
 
 
-@released_names("of")
 @dataclass(frozen=True, slots=True)
 class TopicListed:
     """One topic of a listing."""

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Protocol
 
-from coord_core.aliases import released_names
 from coord_core.client.core import Core
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.retries import OUTAGE_ERRORS, Retries
@@ -37,7 +36,6 @@ class View[E](Protocol):
         """Return the items that the application gets for a change."""
 
 
-@released_names("end")
 class AsyncWatch[T]:
     """The changes of one resource, as an iterator.
 
@@ -57,7 +55,7 @@ class AsyncWatch[T]:
     def __init__(self, client: Core, kind: str, path: str, view: View[T], *, is_awaited: bool = False) -> None:
         # Whether other clients' calls, such as `join`, wait until the reader has processed each change.
         self._is_awaited = is_awaited
-        self._client: Core = getattr(client, "_core", client)  # the released constructor takes an `AsyncClient`, too
+        self._client = client
         self._kind = kind
         self._path = path
         self._view = view

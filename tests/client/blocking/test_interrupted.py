@@ -90,7 +90,7 @@ async def test_generator_collected_on_the_clients_thread_releases_its_lock(
 
     try:
         await shell.go(drop)
-        await shell.go(client.run, collect)
+        await shell.go(client._client.run, collect)
     finally:
         gc.enable()
     await check_free(kind, shell, shell.connect(node))
@@ -117,7 +117,7 @@ async def test_release_in_a_garbage_collection_does_not_wait(node: list[str], sh
         cycle.append(cycle)
         next(cycle[0])
         with mutex:
-            client.send(need_mutex)
+            client._client.send(need_mutex)
             del cycle
             gc.collect()
 
@@ -348,7 +348,7 @@ async def test_client_closed_on_its_own_loop_thread_releases_its_locks(node: lis
         client.close()
 
     await shell.go(client.lock("/h").acquire)
-    await shell.go(client.run, leave)
+    await shell.go(client._client.run, leave)
     await check_free("lock", shell, shell.connect(node))
 
 

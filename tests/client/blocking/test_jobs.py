@@ -53,7 +53,7 @@ class Scene:
     async def check_nothing_is_held(self) -> None:
         await self.go(self.client.value("/after").set, b"")  # The node has applied the earlier requests then.
         await until_async(lambda: not self.held())
-        assert not self.client._inner.holds_anything()
+        assert not self.client._inner._core.holds_anything()
 
 
 @pytest.fixture

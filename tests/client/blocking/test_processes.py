@@ -365,7 +365,7 @@ async def test_blocking_call_on_the_clients_own_thread_is_refused(fake: FakeClus
         client.value("/v").get()
 
     with pytest.raises(InvalidRequest):
-        await shell.go(client.run, inside)
+        await shell.go(client._client.run, inside)
     await shell.close_all()
 
 

@@ -102,7 +102,7 @@ async def test_thread_pool_jobs_that_share_a_handle_exclude_each_other(
             for each in draw.sample(inside, len(inside)):
                 await start(lambda each=each: end_of(*each))
     assert handle.token is None
-    assert not shell.clients[0]._inner.holds_anything()
+    assert not shell.clients[0]._inner._core.holds_anything()
     await shell.close_all()
 
 

@@ -340,7 +340,7 @@ async def test_message_whose_caller_was_interrupted_is_redelivered(shell: Shell,
     await publish(shell, topic, b"0", b"1")
     subscription = await start(shell, topic, "earliest")
     message = await next_of(shell, subscription)
-    getattr(subscription, "_inner", subscription).take_back(message)
+    getattr(subscription, "_inner", subscription)._take_back(message)
     assert await next_of(shell, subscription) == message
 
 

@@ -159,7 +159,7 @@ async def test_messages_of_a_dropped_consumer_can_still_be_committed(shell: Shel
     await shell.go(topic.publish, b"x")
     piece = await shell.go(step(lot.consume(commit=False)))
     message = await shell.go(step(topic.subscribe("earliest", group="g", commit=False)))
-    await until_async(lambda: gc.collect() >= 0 and not client_of(client).claimed)
+    await until_async(lambda: gc.collect() >= 0 and not client_of(client)._core.claimed)
     assert await shell.go(lot.commit, piece.offset + 1) == 1
     assert await shell.go(topic.commit, "g", message) == 1
     other = shell.connect(node).parking("/lot")

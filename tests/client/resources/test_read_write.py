@@ -101,7 +101,7 @@ async def test_task_that_would_deadlock_on_its_own_lock_gets_an_error(
         other = make(second)
         if first == second != "read":  # the lock is free again
             await shell.inside(other, lambda grant: None)
-    assert client_of(client).reads_writes == {}
+    assert client_of(client)._core.reads_writes == {}
 
 
 @ASYNC_ONLY
@@ -126,7 +126,7 @@ async def test_task_that_waits_forever_for_its_own_read_write_lock_gets_an_error
         await held.release()
         await waiting
         await wanted.release()
-    assert client.reads_writes == {}
+    assert client._core.reads_writes == {}
 
 
 @pytest.mark.usefixtures("frequent_keep_alives")

@@ -19,7 +19,7 @@ SHORT_S = 0.02
 
 
 def open_calls(client):
-    return len(getattr(client, "_inner", client).driver().session._calls._open)
+    return len(getattr(client, "_inner", client)._core.driver().session._calls._open)
 
 
 class Scene:
@@ -52,10 +52,10 @@ class Scene:
         async def read():
             await asyncio.gather(*(client.value("/v").get() for _ in range(OPEN_CALLS_BEFORE_RECALL + 1)))
 
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), client.driver().loop))
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), client._core.driver().loop))
 
     def cut_connection(self):
-        driver = getattr(self.caller, "_inner", self.caller).driver()
+        driver = getattr(self.caller, "_inner", self.caller)._core.driver()
 
         def cut():
             connection = driver.connector.connection

@@ -235,9 +235,9 @@ async def test_consumer_that_subscribes_after_the_topic_was_deleted_restarts_at_
     async with coord_core.AsyncClient("coord://127.0.0.1:1/") as client:
         consumer = client.topic("/t").subscribe("earliest")
         consumer._start, consumer._number = 3, TopicNumber(7)
-        consumer.take(StateDelivered(LogIndex(20), TopicState(TopicNumber(number), 0, 0, 0, Retention(), (), 0)))
+        consumer._take(StateDelivered(LogIndex(20), TopicState(TopicNumber(number), 0, 0, 0, Retention(), (), 0)))
         record = TopicRecord(0, LogIndex(21), 0, b"new")
-        consumer.take(Record(LogIndex(21), LogIndex(20), (MessagePublished(0, record),)))
+        consumer._take(Record(LogIndex(21), LogIndex(20), (MessagePublished(0, record),)))
         if number:
             assert [message.payload for _, message in consumer._buffer] == [b"new"]
         else:  # The consumer fetches the message, because the notification lacks the new topic's number.

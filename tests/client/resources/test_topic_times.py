@@ -28,7 +28,7 @@ class SlowTopic(AsyncDistributedTopic):
         self.delay_ms, self.trimmed = delay_ms, trimmed
         self.now_ms = self.requests = 0
 
-    async def _fetch(self, start, ago_ms, records_max):
+    async def _fetch(self, start, records_max):
         self.requests += 1
         self.now_ms += self.delay_ms
         end = len(self.times_ms)
@@ -140,8 +140,8 @@ async def test_search_continues_when_a_read_is_cancelled(shell, node, monkeypatc
     await topic.publish_all([OutgoingMessage(b"")] * 100)
     fetch, starts = topic._fetch, []
 
-    async def fetch_and_cancel(start, ago_ms, records_max):
-        fetched = await fetch(start, ago_ms, records_max)
+    async def fetch_and_cancel(start, records_max):
+        fetched = await fetch(start, records_max)
         starts.append(start)
         if records_max == 1:
             reading.cancel()

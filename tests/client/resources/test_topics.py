@@ -282,7 +282,7 @@ async def test_consumer_group_acquired_by_a_cancelled_call_is_released(
 
     client, other = shell.connect(addresses), shell.connect(addresses)
     await client.topic("/topic").create()
-    driver = client.driver()
+    driver = client._core.driver()
     resolve = driver._resolve_futures
 
     def resolve_and_cancel(*answer: Any) -> None:

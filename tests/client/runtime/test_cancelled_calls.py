@@ -129,7 +129,7 @@ async def wait_until_idle(client: Any) -> None:
 
     def is_idle() -> bool:
         nonlocal quiet_turns
-        is_quiet = len(asyncio.all_tasks()) == 1 and not client.driver().session._calls.wants_link()
+        is_quiet = len(asyncio.all_tasks()) == 1 and not client._core.driver().session._calls.wants_link()
         quiet_turns = quiet_turns + 1 if is_quiet else 0
         return quiet_turns == 5
 
@@ -366,7 +366,7 @@ def test_interrupted_calls_leak_nothing(kind: str) -> None:
         with striker:
             for _ in range(60):
                 use()
-        client.run(partial(wait_until_idle, client._inner))
+        client._client.run(partial(wait_until_idle, client._inner))
         run_on_loop(loop, check_holds_nothing(cluster, client.session.session_id))
         client.close()
         if other is not None:

@@ -424,7 +424,7 @@ async def test_candidate_does_not_start_leading_while_close_waits_for_a_response
     joining = shell.start(client.group("/g").join)
     await until_async(listener.started.is_set)
     closing = shell.start(client.close, TIMEOUT_S)
-    await until_async(client.is_over)
+    await until_async(client._core.is_over)
     await first.resign()
     for _ in range(3):
         assert await leads(shell, other)
@@ -442,7 +442,7 @@ async def test_close_does_not_wait_for_work_whose_session_is_lost(shell: Shell, 
     fake.lose(work.client.session.session_id)
     await until_async(lambda: work.client.session.loss is not None)
     await shell.go(work.client.close, grace=0)
-    assert work.client.is_over() if isinstance(shell, AsyncShell) else work.client._inner.is_over()
+    assert work.client._core.is_over() if isinstance(shell, AsyncShell) else work.client._inner._core.is_over()
     work.may_end.set()
     await started
 
@@ -504,7 +504,7 @@ async def test_on_election_with_wait_false_can_be_ended_before_the_candidate_has
     await shell.go(election.on_election, epochs.append, wait=False)
     await until_async(lambda: bool(fake.delayed))
     ending = shell.start(client.close if ends == "close" else election.resign)
-    await until_async(lambda: ending.done() or getattr(client, "_inner", client).is_over())
+    await until_async(lambda: ending.done() or getattr(client, "_inner", client)._core.is_over())
     fake.deliver()
     await ending
     await until_free(leads, shell, other)

@@ -142,7 +142,7 @@ async def test_grant_check_raises_as_soon_as_an_operator_starts_to_break_the_loc
     lock, operator = shell.connect(node, LONG).lock("/l"), shell.connect(node)
     grant = await shell.go(lock.acquire)
     breaking = shell.start(operator.lock("/l").break_, grant.token, "it hangs", wait=True)
-    while (await shell.go(operator.lock_state, "/l", 0)).breaking is None:
+    while (await shell.go(operator._core.lock_state, "/l", 0)).breaking is None:
         assert not breaking.done()
     with pytest.raises(LockLost, match="it hangs"):
         await shell.go(grant.check)

@@ -216,7 +216,7 @@ async def test_request_is_not_refused_because_the_console_has_lost_its_own_sessi
     """An earlier request with its key could still wait."""
     await nodes.cluster("n1")
     one = open_console()
-    driver = (await one.app.state.clients.of("")).driver()
+    driver = (await one.app.state.clients.of(""))._core.driver()
     command = driver.command
 
     def lose_session(*arguments):

@@ -64,7 +64,7 @@ class Stage:
         self._kept[-1].acquire()
 
     def park(self, *ids, path=LOCK):
-        self.client.gather(lambda each: [each.parking(LOT).park(path, id, b"", lock=path) for id in ids])
+        self.client._client.gather(lambda each: [each.parking(LOT).park(path, id, b"", lock=path) for id in ids])
 
     def reserve(self, task_id, key="7", ago=0, project="", **kind):
         then = time.time() - ago

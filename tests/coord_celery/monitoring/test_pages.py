@@ -193,7 +193,7 @@ def test_console_shows_no_problem_and_no_waiting_tasks_for_a_healthy_app(stage, 
     stage.hold("", app_path("shop", "porter"))
     stage.reserve("just-sent")
     stage.publish(delivery("done", "started", "succeeded"))
-    stage.client.gather(lambda each: [_stand_by(each)])
+    stage.client._client.gather(lambda each: [_stand_by(each)])
     assert console.headline() == ("good", "No problem found")
     assert "porter" not in console.get("/locks").text
     stage.hold("first")

@@ -121,7 +121,7 @@ def test_step_can_fail_before_the_start_of_its_workflow_is_reported(stage, conso
 
 
 def test_only_one_of_two_concurrent_confirmations_is_requested(stage):
-    results = stage.client.gather(lambda client: [request_run(client, BEAT, "nightly", known_request=0) for _ in range(2)])
+    results = stage.client._client.gather(lambda client: [request_run(client, BEAT, "nightly", known_request=0) for _ in range(2)])
     assert {type(each) for each in results} == {int, errors.Busy}
 
 

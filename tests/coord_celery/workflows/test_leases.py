@@ -154,7 +154,7 @@ def test_step_in_a_chain_takes_six_commits_and_two_reads(app, bench, monkeypatch
 
     nightly(nothing.si() | nothing.si()).delay()
     bench.handle()
-    sent, driver = [], app.coord_link.client()._inner.driver()
+    sent, driver = [], app.coord_link.client()._inner._core.driver()
     for name in ("submit", "command", "ask"):
 
         def listen(self, what, *args, name=name, send=getattr(Driver, name), **options):  # noqa: B008

@@ -80,7 +80,7 @@ async def test_lease_is_limited_on_an_asynchronous_database(tmp_path: Path, repl
             for client in (plain, job):
                 await client.value("/x").set(b"")
                 assert client.session.ttl == ttl_s
-            renewed = await plain.driver().renew(job.session.session_id, job.session.attachment_id)
+            renewed = await plain._core.driver().renew(job.session.session_id, job.session.attachment_id)
             assert renewed.ttl_ms == ttl_s * 1000
             assert [row.ttl_ms for row in (await plain.list_sessions()).rows] == [LONG_MS, LONG_MS]
     finally:

@@ -65,7 +65,7 @@ async def main():
     async with AsyncClient(sys.argv[1]) as client:
         for operation in (CounterTouch("/touched"), CounterAdd("/twice", 2, True), CounterAdd(f"/once/{os.getpid()}", 2)):
             try:
-                result = await client.driver().run(operation, operation.path)
+                result = await client._core.driver().run(operation, operation.path)
                 print(json.dumps({"value": result.value, "touched": result.touched}))
             except CoordError as error:
                 print(json.dumps({"error": error.code, "nodes": error.details.get("nodes")}))

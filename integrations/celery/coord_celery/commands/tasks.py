@@ -20,6 +20,7 @@ from coord_celery.paths import name_of_app
 from coord_celery.reports.queues import AppReport, measure_once
 from coord_celery.reservations.read_first import without_errors
 from coord_core import AsyncClient
+from coord_core.client.for_plugins import gather
 from coord_core.text import escaped, show_duration
 
 #: Only a publish would show an alarm, and RabbitMQ would keep its connection.  So `why` does not check them.
@@ -30,7 +31,7 @@ _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON obj
 
 def ask[T](app: Celery, read: Callable[[AsyncClient], Awaitable[T]]) -> T:
     """Call an async function of `monitoring` with the app's client."""
-    found: T = without_errors(app.coord_link.client().gather(lambda client: [read(client)]))[0]
+    found: T = without_errors(gather(app.coord_link.client(), lambda client: [read(client)]))[0]
     return found
 
 
