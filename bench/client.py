@@ -68,7 +68,7 @@ class Node(asyncio.Transport):
 
     def _respond(self, message: object) -> ServerMessage:
         if isinstance(message, Hello):
-            return Welcome(1, "cluster", "n1", _MEMBERS, ADDRESS, VERSION_MAX)
+            return Welcome(1, "cluster", "n1", _MEMBERS, ADDRESS, VERSION_MAX, known_version=VERSION_MAX)
         if isinstance(message, KeepAlive):
             return KeptAlive(message.seq, _TTL_MS)
         assert isinstance(message, Submit), message

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from coord_core.errors import UnsupportedVersion, WrongType
+from coord_core.errors import WrongType
 from coord_core.protocol.jobs import Pause, PauseInfo
 
 if TYPE_CHECKING:
@@ -35,10 +35,7 @@ async def fetch_any_lock_state(client: AsyncClient, path: str, named: int) -> tu
 
 async def fetch_pause_left_s(client: AsyncClient, path: str) -> float:
     """Return for how many seconds the jobs that need a path are still paused; 0 if they are not."""
-    try:
-        return int((await client._core.driver().ask(PauseInfo(client._core.full_path(path)))).left_ms) / 1000
-    except UnsupportedVersion:  # such a cluster has no pauses
-        return 0.0
+    return int((await client._core.driver().ask(PauseInfo(client._core.full_path(path)))).left_ms) / 1000
 
 
 async def set_pause(client: AsyncClient, path: str, seconds: float | None, keep_s: float = 0) -> float:

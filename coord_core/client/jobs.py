@@ -19,7 +19,7 @@ from coord_core.client.blocking.lock_handle import Grant
 from coord_core.client.resources.limiter import parse_rate
 from coord_core.client.resources.lock_handle import RELEASE_ERRORS, AsyncGrant, broken_error, translate_release_error
 from coord_core.client.session.session import SessionState
-from coord_core.errors import LockLost, UnsupportedVersion
+from coord_core.errors import LockLost
 from coord_core.protocol.base import Owner
 from coord_core.protocol.jobs import (
     LABELS_MAX,
@@ -97,14 +97,7 @@ class Jobs:
         held = [(need.path, need.kind == LOCK) for need in job.needs if need.kind != RATE]
         held += [(job.own_lock, True)] if job.own_lock else []
         parts = [] if into is None else into
-        try:
-            return self._client.run(partial(self._acquire, operation, held, parts), self._undo)
-        except UnsupportedVersion:
-            # A cluster gets version 6 a while after its last node.  A job that was refused until then would lose its place.
-            older = _for_version_5(operation)
-            if older == operation:
-                raise
-        return self._client.run(partial(self._acquire, older, held, parts), self._undo)
+        return self._client.run(partial(self._acquire, operation, held, parts), self._undo)
 
     async def _acquire(self, operation: AcquireAll, held: list[tuple[str, bool]], into: list[Part]) -> Taken | Blocked:
         driver = self._core.driver()
@@ -250,12 +243,6 @@ class Jobs:
 
     def _run(self, operation: Recheck | Expire | Pause | Purge) -> Any:
         return self._client.run(lambda: self._core.driver().run(operation, operation.path))
-
-
-def _for_version_5(operation: AcquireAll) -> AcquireAll:
-    """Return the request without the fields of version 6.  No limit depends on them."""
-    needs = tuple(replace(need, ignores_group=False) for need in operation.needs)
-    return replace(operation, needs=needs, sleep_ms_max=0)
 
 
 def _in_release_order(parts: Sequence[Part]) -> list[Part]:

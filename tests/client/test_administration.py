@@ -92,7 +92,7 @@ async def test_error_reports_the_request_as_unapplied_only_if_that_is_certain(fi
     async with server:
         for timeout_s in (0.25, 2, 16, TIMEOUT_S):  # retry with longer timeouts if this machine is too busy for the first response
             behaviours[:] = [first]
-            # the error must be a `RetryableError`, because programs written for older releases catch that class
+            # programs catch `RetryableError` for each of these errors
             with pytest.raises(RetryableError) as caught:
                 await administer([address], (), None, RemoveMember(NodeId(1)), timeout_s)
             if type(caught.value) is expected:

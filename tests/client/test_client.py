@@ -27,12 +27,9 @@ from coord_core import (
 from coord_core.client import clock
 from coord_core.client.blocking.subscription import Subscription
 from coord_core.client.blocking.watch import Watch
-from coord_core.machine.base.versions import VERSION_MAX
 from coord_core.protocol.semaphores import SemaphoreRelease
-from tests.client.memory_node import in_memory
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell, SyncShell
 from tests.support.fake_cluster import TIMEOUT_S, FakeCluster, refusing_address
-from tests.support.servers import Nodes
 from tests.support.waiting import until_async
 
 Addresses = list[str]
@@ -234,11 +231,9 @@ async def test_value_is_written_read_compared_and_deleted(shell: Shell, addresse
     assert await shell.go(value.get) is None
 
 
-@pytest.mark.parametrize("version", range(1, VERSION_MAX + 1))
-async def test_only_one_of_several_deletes_returns_true(shell: Shell, nodes: Nodes, version: int) -> None:
-    """So a value can represent a job that one client does.  This also works in the middle of an upgrade."""
-    (server,) = await nodes.cluster("n1", hold_version=version, open_storage=in_memory)
-    values = [shell.connect([server.client_address]).value("/ticket") for _ in range(4)]
+async def test_only_one_of_several_deletes_returns_true(shell: Shell, node: Addresses) -> None:
+    """So a value can represent a job that one client does."""
+    values = [shell.connect(node).value("/ticket") for _ in range(4)]
     await shell.go(values[0].set, b"job 17")
     deleted = await asyncio.gather(*(shell.start(value.delete) for value in values))
     assert sorted(deleted) == [False, False, False, True]

@@ -1,4 +1,4 @@
-"""Lists of locks are complete and in order, also while nodes of the first release answer for a part of them."""
+"""Lists of locks and sessions, which the cluster sends in parts."""
 
 from typing import Any
 
@@ -30,17 +30,17 @@ class Leader:
 
 
 @pytest.mark.parametrize("contended", [False, True])
-async def test_listing_stays_correct_after_failover_to_a_leader_of_an_old_release(contended: bool) -> None:
-    """That leader lists everything once more, in its own order, including locks without waiters."""
+async def test_listing_joins_its_parts(contended: bool) -> None:
+    """A part can be empty, because the leader scans only a limited number of names for it."""
     order = CONTENDED if contended else BY_NAME
     leader: Any = Leader(
         LockRows((row("/a", 1), row("/b", 1)), ListCursor(order, "/b")),
-        LockRows((row("/d"), row("/b", 1)), ListCursor(7, "/b")),
-        LockRows((row("/c", 1),), None),
+        LockRows((), ListCursor(order, "/c")),
+        LockRows((row("/d", 1),), None),
     )
     listing = await list_locks(leader, "", 100, None, ("lock",), contended=contended)
-    assert [found.path for found in listing.rows] == (["/a", "/b", "/c"] if contended else ["/a", "/b", "/c", "/d"])
-    assert leader.asked == [ListCursor(order), ListCursor(order, "/b"), ListCursor(7, "/b")]
+    assert [found.path for found in listing.rows] == ["/a", "/b", "/d"]
+    assert leader.asked == [ListCursor(order), ListCursor(order, "/b"), ListCursor(order, "/c")]
 
 
 def test_prefix_without_a_slash_is_refused() -> None:

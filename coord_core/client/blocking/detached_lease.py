@@ -24,7 +24,7 @@ class DetachedLease(Blocking[AsyncDetachedLease]):
 
     Any number of processes can do this at once, each with its own lease. No other session gets
     the lock until all of these have ended, unless an operator forces it. The same works for
-    permits and for a leadership. The cluster needs machine version 5.
+    permits and for a leadership.
 
     Made by `Client.detached_lease`.
 
@@ -66,7 +66,6 @@ class DetachedLease(Blocking[AsyncDetachedLease]):
             LockLost: The session no longer holds it, or it is being taken away. Stop the work,
                 then call `end`.
             Unavailable: Not confirmed. Try again while `remaining` is above 0.
-            UnsupportedVersion: Not all nodes are upgraded.
             PermissionDenied: The session belongs to another access token.
         """
         self._client.run(lambda: self._inner.extend(hold, lease=lease))
@@ -85,6 +84,5 @@ class DetachedLease(Blocking[AsyncDetachedLease]):
 
         Raises:
             Unavailable: Not confirmed. The lease ends by itself.
-            UnsupportedVersion: Not all nodes are upgraded.
         """
         self._client.run(lambda: self._inner.end(everyone=everyone, within=within, final=final))

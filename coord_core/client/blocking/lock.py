@@ -202,7 +202,6 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
                 a closed lock.
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time. The client keeps sending it.
-            UnsupportedVersion: `wait` needs machine version 4. Nothing was changed.
         """
         return self._client.run(lambda: self._inner.break_(token, reason, wait=wait))
 

@@ -51,7 +51,7 @@ UNAUTHENTICATED_MAX = 100
 _AUTH_TIMEOUT_S = 5.0
 #: If a caller has more bytes of unread replies than this, no further handler is started for it.
 UNREAD_BYTES_MAX = 64 * 1024 * 1024
-#: How long a closing endpoint waits for its callers to close their connections.  Those of release 0.5.0 and before never do.
+#: How long a closing endpoint waits for its callers to close their connections.
 _HANG_UP_S = 1.0
 _POLL_INTERVAL_S = 0.005
 

@@ -28,7 +28,6 @@ from coord_core.errors import (
     RetryableError,
     SessionClosed,
     Unavailable,
-    UnsupportedVersion,
 )
 from coord_core.protocol.bus import Station
 from coord_core.protocol.streams import Unacknowledged
@@ -145,10 +144,9 @@ class BusRegistry:
         if not timeout:
             return ()
         if self._member is not None:
-            with contextlib.suppress(UnsupportedVersion, NotHolder, LostError):
+            with contextlib.suppress(NotHolder, LostError):
                 return await self._member._update_metadata(b"", announce_ms(timeout), up_to=_LATEST_REVISION)
-        # Fall back to writing the registry entry again. This is needed if the session was lost, or if the cluster's state machine
-        # version is below 4.
+        # The session was lost, and the registry entry with it.
         async with self._registering:
             return await self._write_entry(timeout)
 

@@ -97,10 +97,10 @@ def _pages(cluster: ClusterReport) -> dict[str, AccessPage]:
 def _check_answers(cluster: ClusterReport) -> None:
     check_single_cluster(cluster)
     known = cluster.leader or cluster.answered[0]
-    if known.token_role not in ("", "admin") or known.token_namespaces:
+    if known.token_role != "admin" or known.token_namespaces:
         raise PermissionDenied(f"the token {known.token_name!r} does not have the role admin for all namespaces")
     if not (pages := _pages(cluster)):
-        raise UnsupportedVersion("the nodes cannot store access tokens yet: upgrade them, or use an access file (`coord tokens`)")
+        raise UnsupportedVersion("the nodes are too old for this client: upgrade them")
     if not all(page.needs_token for page in pages.values()):
         raise InvalidRequest("the nodes ask for no access token, so everybody has all rights: give them a secret (`coord init`)")
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from coord_core.errors import OutcomeUnknown, RetryableError, Unconfirmed, UnsupportedVersion
+from coord_core.errors import OutcomeUnknown, RetryableError, Unconfirmed
 from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.locks import (
     BY_NAME,
@@ -50,16 +50,13 @@ class SessionListing:
 async def list_locks(
     driver: Driver, prefix: str, limit: int, after: ListCursor | None, kinds: Sequence[str], *, contended: bool
 ) -> LockListing:
-    # Nodes of the first release list locks in their own order, some twice, and include locks without waiters. So deduplicate and
-    # filter.
-    rows: dict[str, ListedLock] = {}
-    cursor: ListCursor | None = after or ListCursor(CONTENDED if contended else BY_NAME)
+    rows: list[ListedLock] = []
+    cursor: ListCursor | None = ListCursor(CONTENDED if contended else BY_NAME, "" if after is None else after.after)
     while cursor is not None and len(rows) < limit:
-        most = ROWS_MAX if contended and cursor.shard >= 0 else min(limit - len(rows), ROWS_MAX)
-        part: LockRows = await driver.ask(LockList(prefix, most, cursor, tuple(kinds)))
-        rows |= {row.path: row for row in part.rows if row.waiters_total or not contended}
+        part: LockRows = await driver.ask(LockList(prefix, min(limit - len(rows), ROWS_MAX), cursor, tuple(kinds)))
+        rows += part.rows
         cursor = part.next
-    return LockListing(tuple(rows[path] for path in sorted(rows)), cursor)
+    return LockListing(tuple(rows), cursor)
 
 
 async def list_sessions(driver: Driver, limit: int, after: int) -> SessionListing:
@@ -86,8 +83,6 @@ async def end_session(driver: Driver, session: SessionId, *, force: bool) -> boo
                 is_notified = True
             await asyncio.sleep(_POLL_INTERVAL_S)
             state = await driver.ask(SessionInfo(session))
-    except UnsupportedVersion:
-        pass  # older nodes cannot end a session gracefully: they always end it at once
     except RetryableError as error:
         if not is_notified:
             raise

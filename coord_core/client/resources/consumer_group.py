@@ -17,13 +17,11 @@ from coord_core.client.core import Core, OwnClaim
 from coord_core.client.runtime.driver import ReleaseOf
 from coord_core.errors import (
     CoordError,
-    InvalidRequest,
     NotFound,
     OutcomeUnknown,
     RetryableError,
     SessionExpired,
     Unavailable,
-    UnsupportedVersion,
 )
 from coord_core.protocol.base import Owner
 from coord_core.protocol.topics import (
@@ -38,7 +36,6 @@ from coord_core.protocol.topics import (
     TopicState,
 )
 from coord_core.protocol.unions import Operation
-from coord_core.protocol.upgrades.versions import FIRST, TABLE
 from coord_core.types import TopicNumber
 
 type _Change = TopicClaim | TopicCommit | TopicRelease
@@ -85,11 +82,10 @@ def release_of(former: OwnClaim | None, release: Operation) -> ReleaseOf:
     return lambda claimed: None if former is not None and former.token == claimed.token else release
 
 
-def record_claim(claims: dict[tuple[str, str], OwnClaim], key: tuple[str, str], claimed: Claimed, topic: TopicNumber) -> OwnClaim:
-    """Record a claim. `topic`: the topic's number, for nodes of release 0.1.0, which do not return it."""
+def record_claim(claims: dict[tuple[str, str], OwnClaim], key: tuple[str, str], claimed: Claimed) -> OwnClaim:
     former = claims.get(key)
     is_repeated = former is not None and former.token == claimed.token
-    own = claims[key] = OwnClaim(claimed.topic or topic, claimed.token, is_repeated)
+    own = claims[key] = OwnClaim(claimed.topic, claimed.token, is_repeated)
     return own
 
 
@@ -121,7 +117,7 @@ class ConsumerGroup:
             self._claimed.pop(self._key, None)
             return None
         assert isinstance(result, Claimed)
-        own = record_claim(self._claimed, self._key, result, topic)
+        own = record_claim(self._claimed, self._key, result)
         if origin is None or result.committed is not None:
             return Claim(result.token, result.committed)
         session = self._client.driver().session
@@ -219,21 +215,4 @@ class ConsumerGroup:
         return state
 
     async def _apply_change(self, change: _Change, release: ReleaseOf | None = None) -> Any:
-        driver = self._client.driver()
-        try:
-            return await driver.run(change, self._full_path, release=release)
-        except UnsupportedVersion:
-            released = TABLE.known_at(FIRST).part(change)
-            if change == released:
-                raise
-        # Fall back for a node of release 0.1.0, which identifies a topic only by its path.
-        await self._check_topic(change.topic)
-        try:
-            return await driver.run(released, self._full_path, release=release)
-        except InvalidRequest:  # The topic may have been deleted and recreated with fewer messages meanwhile.
-            await self._check_topic(change.topic)
-            raise
-
-    async def _check_topic(self, number: TopicNumber) -> None:
-        if number not in (ANY, (await self._fetch_state()).topic):
-            raise NotFound(f"the topic {self._path} was deleted", path=self._path)
+        return await self._client.driver().run(change, self._full_path, release=release)

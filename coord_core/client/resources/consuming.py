@@ -41,7 +41,6 @@ from coord_core.errors import (
     RetryableError,
     SessionClosed,
     SessionExpired,
-    UnsupportedVersion,
 )
 from coord_core.protocol.topics import LATEST, MessagePublished, TopicDeleted, TopicRecord
 from coord_core.protocol.unions import Answer, Record
@@ -55,7 +54,7 @@ logger = logging.getLogger("coord.client")
 start_logger = logging.getLogger("coord.client.start")
 
 
-#: The first and the longest poll interval while another process is the group's consumer, or there are too many subscribers.
+#: The first and the longest poll interval while there are too many subscribers.
 POLL_S_MIN, POLL_S_MAX = 0.02, 0.5
 #: Retry delay after an error.
 RETRY_DELAY_S = 0.5
@@ -696,8 +695,7 @@ class Consumer[M](AsyncIterator[M]):
         if self._vacancies is None or self._vacancies.ended is not None:
             try:
                 self._vacancies = await self._subscribe(f"{self._source.kind}-consumer")
-            # nodes of release 0.1.0 cannot notify of a consumer's exit, so poll instead
-            except LimitExceeded, UnsupportedVersion:
+            except LimitExceeded:
                 await self._back_off()
                 return None
         return self._vacancies

@@ -8,7 +8,7 @@ from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_int, text
 from coord_core.client.core import Core
 from coord_core.client.resources.lock_handle import broken_error
-from coord_core.errors import LockLost, NotHolder, OutcomeUnknown, SessionExpired, Superseded, Unavailable, UnsupportedVersion
+from coord_core.errors import LockLost, NotHolder, OutcomeUnknown, SessionExpired, Superseded, Unavailable
 from coord_core.protocol.commands import ACTOR_BYTES_MAX, ExtendDetached
 from coord_core.protocol.revocations import Extended
 from coord_core.system.clocks import clock_ms
@@ -30,7 +30,7 @@ class AsyncDetachedLease:
 
     Any number of processes can do this at once, each with its own lease. No other session gets
     the lock until all of these have ended, unless an operator forces it. The same works for
-    permits and for a leadership. The cluster needs machine version 5.
+    permits and for a leadership.
 
     Made by `AsyncClient.detached_lease`.
 
@@ -79,7 +79,6 @@ class AsyncDetachedLease:
             LockLost: The session no longer holds it, or it is being taken away. Stop the work,
                 then call `end`.
             Unavailable: Not confirmed. Try again while `remaining` is above 0.
-            UnsupportedVersion: Not all nodes are upgraded.
             PermissionDenied: The session belongs to another access token.
         """
         hold_ms = arguments.hold_ms(hold)
@@ -110,7 +109,6 @@ class AsyncDetachedLease:
 
         Raises:
             Unavailable: Not confirmed. The lease ends by itself.
-            UnsupportedVersion: Not all nodes are upgraded.
         """
         actor = b"" if check_bool("everyone", everyone) else self._actor
         within_ms, final = arguments.lease_ms(within, "within"), check_bool("final", final)
@@ -126,8 +124,6 @@ class AsyncDetachedLease:
             extended: Extended = await self._client.driver().command(command)
         except OutcomeUnknown as error:
             raise Unavailable(f"the lease of {path} was not confirmed: {error.message}") from error
-        except UnsupportedVersion as error:
-            raise UnsupportedVersion(f"{path} cannot be kept: upgrade the nodes first.  {error.message}", **error.details) from None
         except (NotHolder, SessionExpired, Superseded) as error:
             raise LockLost(f"{path} is not held under token {token}: {error.message}", token=token) from None
         if extended.revocation is None:

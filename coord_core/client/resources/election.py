@@ -44,7 +44,6 @@ from coord_core.errors import (
     OutcomeUnknown,
     RetryableError,
     SessionClosed,
-    UnsupportedVersion,
 )
 from coord_core.protocol.base import Owner
 from coord_core.protocol.elections import (
@@ -379,10 +378,7 @@ class AsyncDistributedLeaderElection(Handle):
             during = leader.epoch
         driver, at_once = self._client.driver(), check_bool("force", force)
         operation = ElectionTransfer(self._full_path, Epoch(during), to)
-        try:
-            await driver.run(replace(operation, force=at_once, waits_for_caller=not at_once), self._full_path)
-        except UnsupportedVersion:  # nodes of earlier releases lack these options, and transfer without waiting
-            await driver.run(operation, self._full_path)
+        await driver.run(replace(operation, force=at_once, waits_for_caller=not at_once), self._full_path)
         try:
             if not at_once:
                 await self._await_successor(operation)

@@ -36,7 +36,6 @@ from coord_core.errors import (
     PermissionDenied,
     RequestError,
     SubscriptionLost,
-    UnsupportedVersion,
 )
 from coord_core.protocol.base import Owner
 from coord_core.protocol.bus import station_of
@@ -229,14 +228,10 @@ class AsyncJoinedMember:
         updated = await announce(self._client.driver(), operation, self._full_path, wait_ms)
         return updated.unacknowledged if isinstance(updated, Updated) else ()
 
-    async def _announce_join(self, metadata: bytes, wait_ms: int) -> None:
+    async def _announce_join(self, wait_ms: int) -> None:
         """Wait until the subscribers have processed the join.  Leaves the group if it raises."""
         try:
-            try:
-                self.unacknowledged = await self._update_metadata(b"", wait_ms, up_to=self.member)
-            # Below state machine version 4, the only way to wait for the subscribers is to write the metadata again.
-            except UnsupportedVersion:
-                self.unacknowledged = await self._update_metadata(metadata, wait_ms)
+            self.unacknowledged = await self._update_metadata(b"", wait_ms, up_to=self.member)
         except NotHolder:  # The member was removed already, or its session has ended.
             if self._feed.ended is not None and not isinstance(self._feed.ended, SubscriptionLost):
                 self._stop_membership()
@@ -394,7 +389,7 @@ class AsyncDistributedMembershipGroup(Handle):
         if station_of(content) is None:  # a bus joins a group, too, but registers its consumers instead
             member._unregister = self._client.registrations.add(f"member of {self.path}")
         if wait_ms != first_ms:
-            await member._announce_join(content, wait_ms)
+            await member._announce_join(wait_ms)
         return member
 
     def callback[C: Callable[..., Any]](self, name: str = "") -> Callable[[C], C]:

@@ -361,7 +361,6 @@ class AsyncDistributedLock(AsyncLockHandle):
                 a closed lock.
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time. The client keeps sending it.
-            UnsupportedVersion: `wait` needs machine version 4. Nothing was changed.
         """
         number = FencingToken(check_int("token", token))
         self._follow_successor()

@@ -388,7 +388,7 @@ class AsyncParkingLot(Handle):
         if not isinstance(result, Claimed):
             self._client.claimed.pop(self._key, None)
             return None
-        record_claim(self._client.claimed, self._key, result, result.topic)
+        record_claim(self._client.claimed, self._key, result)
         return Claim(result.token, result.committed)
 
     async def release(self) -> None:

@@ -56,7 +56,7 @@ RUNNING_MAX = 16
 #: member of cancelled calls.
 _BACKLOG_MAX = 2_000
 #: A call that is made from a callback or listener (a nested call) is marked by encoding its arguments with msgpack's longest array
-#: header. That is still valid msgpack, so nodes pass the mark on, and members of earlier releases ignore it.
+#: header. That is still valid msgpack, so nodes pass the mark on.
 _NESTED_MARK = b"\xdd"
 #: A call is certainly not due before this part of its delay has passed here.  The leader's clock may be 1% faster, as for leases.
 _CERTAIN_PART_OF_DELAY = 0.99

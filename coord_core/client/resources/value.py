@@ -9,7 +9,6 @@ from coord_core.client.core import Core
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle
 from coord_core.client.resources.watch import AsyncWatch
-from coord_core.errors import UnsupportedVersion
 from coord_core.protocol.results import Done
 from coord_core.protocol.unions import Answer, Change
 from coord_core.protocol.values import (
@@ -120,28 +119,9 @@ class AsyncDistributedValue(Handle):
             False if there was no value, or if it has another version.
         """
         version = None if expected is None else check_int("expected", expected)
-        if version is not None:
-            return await self._send_delete(ValueDelete(self._full_path, version)) is None and version != 0
-        try:
-            return await self._send_delete(ValueDelete(self._full_path, must_exist=True)) is None
-        except UnsupportedVersion:
-            return await self._delete_on_older_nodes()
-
-    async def _send_delete(self, operation: ValueDelete) -> int | None:
-        """Return None if the value was deleted, or else its current version, which is not the expected one (0: there is
-        no value).
-        """
+        operation = ValueDelete(self._full_path, version, must_exist=version is None)
         result: Done | ValueConflict = await self._client.driver().run(operation, self._full_path, self)
-        return None if isinstance(result, Done) else result.version
-
-    async def _delete_on_older_nodes(self) -> bool:
-        """Delete the value, and return whether there was one: older nodes only report whether it had the expected version."""
-        version = 0
-        while (present := await self._send_delete(ValueDelete(self._full_path, version))) is not None:
-            if not present:
-                return False  # another client has deleted the value first
-            version = present
-        return version != 0
+        return isinstance(result, Done) and version != 0
 
     def watch(self) -> AsyncWatch[Versioned | None]:
         """Iterate over the values after each change, starting with the current one.

@@ -17,8 +17,8 @@ def shared_deadline_s(deadline_ms: int, session: SessionId, own: Clock) -> float
 class SharedLeaseDeadline:
     """Reads the lease deadline that the session's owner shares.
 
-    Some programs round the number, or get it from an earlier release.  Then it never has the session's tag (`is_tagged`).  Such a
-    number is accepted only while the last one is valid, because after a gap it may belong to another session.
+    Some programs round the number.  Then it never has the session's tag (`is_tagged`).  Such a number is accepted only while the
+    last one is valid, because after a gap it may belong to another session.
     """
 
     def __init__(self, session: SessionId, own: Clock) -> None:

@@ -145,7 +145,7 @@ def _member_addresses(welcome: Welcome) -> frozenset[str]:
 
 
 def _is_same_process(one: Welcome, other: Welcome) -> bool:
-    """Return whether two leaders are the same process.  Older releases and the owners of databases have no process id."""
+    """Return whether two leaders are the same process.  A standby of a database has no process id."""
     if one.process_id or other.process_id:
         return one.process_id == other.process_id
     return (one.node, one.leader) == (other.node, other.leader)

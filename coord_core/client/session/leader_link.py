@@ -29,17 +29,12 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-import msgspec
-
 from coord_core.client.session.settings import SessionConfig
 from coord_core.client.token import Token
 from coord_core.client.url import shown_address
-from coord_core.errors import UnsupportedVersion
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import CLIENT, Hello, Refused, Welcome, make_hello
-from coord_core.protocol.revocations import EndRevocation
 from coord_core.protocol.unions import Command, Query
-from coord_core.protocol.upgrades.upgrade_errors import refusal
 from coord_core.protocol.upgrades.versions import FIRST, TABLE
 
 
@@ -61,6 +56,9 @@ READY = Phase.READY
 
 #: The errors with which a node refuses a connection permanently: retrying at the same node does not help.
 _PERMANENT_REFUSALS = frozenset({"AuthenticationFailed", "WrongCluster", "UnsupportedVersion", "ProtocolError"})
+
+#: The machine version that the release of a node must know.  This client's requests rely on it.
+_KNOWN_VERSION_MIN = 6
 
 #: The error text for a node that has accepted the connection, and sends nothing.
 SILENT = "it accepted the connection, but does not answer: it hangs, or this is not the port of a coord node (usually 7400)"
@@ -146,11 +144,6 @@ class LeaderLink:
         self.cluster_id = config.cluster_id
         #: The protocol records that the node's state machine supports, according to its handshake response.
         self.known = TABLE.known_at(FIRST)
-        #: Whether the node's release supports revocations. Such a node also accepts keep-alives from a process that shares another
-        #: process's session.
-        self.knows_revocations = False
-        # Whether the node runs the first release.
-        self._is_first_release = False
         # The last leader that a node has named; empty if there is none, or if it has said that it does not lead.
         self._leader = ""
         #: Why the last node was left, or why the cluster does not serve clients.
@@ -345,9 +338,7 @@ class LeaderLink:
         self._accepted = self.token
         self.set_outage_reason(welcome.stopped_by)
         self.cluster_id = welcome.cluster_id
-        self.known = TABLE.known_at(max(welcome.machine_version, FIRST))
-        self._is_first_release = not welcome.machine_version
-        self.knows_revocations = TABLE.has_record(welcome.known_version, EndRevocation)
+        self.known = TABLE.known_at(welcome.machine_version)
         self.learn(welcome.members)
         if not leads(welcome, self.address):
             return False
@@ -366,17 +357,11 @@ class LeaderLink:
         return self.address == self._leader
 
     def readable(self, body: Command | Query) -> Any:
-        """Return a command or query of which the nodes know only a part: without newer fields that have their defaults.
+        """Return a command or query without the fields that are newer than the cluster's machine version.
 
-        Returns `Failed` if a node of the first release would misread it.
+        If the request uses such a field, it stays as it is, and the leader refuses it.
         """
-        if self.known.is_enough_for(body):
-            return self.known.plain(body)
-        if self._is_first_release:
-            refused = refusal(body, FIRST, self.members)
-            assert refused is not None, "the first version does not know it"
-            return msgspec.structs.replace(refused, code=UnsupportedVersion.__name__)
-        return body
+        return self.known.plain(body) if self.known.is_enough_for(body) else body
 
     def learn(self, members: tuple[Member, ...]) -> None:
         """Store the members of the cluster, as the node lists them."""
@@ -589,6 +574,13 @@ def leads(welcome: Welcome, address: str) -> bool:
     """Return whether the node at this address reports that it is the leader."""
     own = {member.client_address for member in welcome.members if member.name == welcome.node}
     return bool(welcome.leader) and (welcome.leader == address or welcome.leader in own)
+
+
+def is_too_old(welcome: Welcome) -> bool:
+    """Return whether this client cannot work with the node's release."""
+    # A standby of a database reports these versions whatever its release.  It only redirects.
+    is_standby = (welcome.machine_version, welcome.known_version) == (FIRST, 0)
+    return welcome.known_version < _KNOWN_VERSION_MIN and not is_standby
 
 
 def _is_recent_failure(failed_ms: int | None, now_ms: int) -> bool:

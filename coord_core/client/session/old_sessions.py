@@ -19,7 +19,7 @@ class OldSessions:
         # After the cluster has revoked a session, other clients wait until this process reports that its work has stopped. This
         # field holds the command that reports it. The command is sent when the application has closed the client, or has released
         # all of `_unreleased_grants`.
-        self._stopped: CloseSession | CloseAttachment | None = None
+        self._stopped: CloseAttachment | None = None
         # The unreleased grants of the lost session. None: the session also had other resources, so its work counts as stopped only
         # when the client closes.
         self._unreleased_grants: set[tuple[str, FencingToken]] | None = None
@@ -59,7 +59,7 @@ class OldSessions:
     # --- sessions that the cluster has taken away --------------------------------------------------------------------------------
 
     def taken_away(
-        self, stopped: CloseSession | CloseAttachment, held: Iterable[tuple[str, FencingToken]] | None, ttl_ms: int, now_ms: int
+        self, stopped: CloseAttachment, held: Iterable[tuple[str, FencingToken]] | None, ttl_ms: int, now_ms: int
     ) -> None:
         """Send `stopped` when the work that needs the session has stopped: when the application has released all grants in `held`.
 

@@ -55,7 +55,7 @@ from coord_core.client.session.calls import Calls, Outcome, can_resume
 from coord_core.client.session.effects import CLOSED, ClientEffects, SessionState, StateChange
 from coord_core.client.session.idle_attachment import IDLE_MS_MAX, IDLE_MS_MIN, IdleAttachment
 from coord_core.client.session.keep_alives import KeepAlives, Step
-from coord_core.client.session.leader_link import READY, SILENT, LastConnectError, LeaderLink, Phase
+from coord_core.client.session.leader_link import READY, SILENT, LastConnectError, LeaderLink, Phase, is_too_old
 from coord_core.client.session.old_sessions import OldSessions
 from coord_core.client.session.requests import CALL, CallId, Due, Kind, Renewal, Request
 from coord_core.client.session.revocations import GrantKey, Revocations
@@ -100,8 +100,6 @@ from coord_core.protocol.messages import (
     Told,
     Welcome,
 )
-from coord_core.protocol.queries import SessionInfo
-from coord_core.protocol.queries import SessionState as SessionStateAnswer
 from coord_core.protocol.results import AttachmentOpened, DetachedOpened, Failed, SessionOpened
 from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.unions import Call, Command, Holding, Operation, Query, Releasing, Result, Waiting
@@ -550,7 +548,7 @@ class ClientSession:
 
     def _keep_alive_reasons(self) -> tuple[bool, bool]:
         """Return whether this client waits for answers or changes, and whether it must ask for revocations."""
-        holds = self._link.knows_revocations and bool(self._held or self._revocations.grants or self._revocations.candidates)
+        holds = bool(self._held or self._revocations.grants or self._revocations.candidates)
         return bool(self._in_flight or self._subscriptions.followed), holds
 
     # --- responses ----------------------------------------------------------------------------------------------------------------
@@ -603,12 +601,6 @@ class ClientSession:
             # that.
             self._link.route.arrived()
             self._calls.answered(request, answer)
-        elif request.kind is Kind.KEEP_ALIVE and isinstance(answer, SessionStateAnswer):
-            self._keep_alives.unanswered = None
-            if answer.alive:
-                self._mark_session_alive()
-            else:
-                self._on_session_taken_away(SessionExpired("the session has ended"))
 
     def _on_keep_alive_response(self, message: KeptAlive) -> None:
         request = self._in_flight.pop(message.seq, None)
@@ -765,9 +757,7 @@ class ClientSession:
     def _on_session_taken_away(self, error: LostError) -> None:
         """Another process has taken over the session, or an operator ends it: report when the work that needs it has stopped."""
         if self.session_id is not None and self.attachment_id is not None:
-            # Report a detached session with `CloseSession`. `CloseAttachment` would have the same effect, but nodes of earlier
-            # releases refuse it for a detached session.
-            stopped = (CloseAttachment if self.config.detached is None else CloseSession)(self.session_id, self.attachment_id)
+            stopped = CloseAttachment(self.session_id, self.attachment_id)
             holds_more_than_grants = isinstance(error, Superseded) or self._subscriptions.followed
             held = None if holds_more_than_grants else [*self._held, *self._revocations.grants]
             self._old_sessions.taken_away(stopped, held, self.ttl_ms, self.now_ms)
@@ -832,6 +822,9 @@ class ClientSession:
             return
         if not PROTOCOL_VERSION_MIN <= welcome.version <= PROTOCOL_VERSION_MAX:
             self._on_connection_refused(Refused("UnsupportedVersion", f"the node speaks version {welcome.version}"))
+        elif is_too_old(welcome):
+            advice = "upgrade the nodes to 0.9.0 or later"
+            self._on_connection_refused(Refused("UnsupportedVersion", f"node {welcome.node} is too old for this client: {advice}"))
         elif self._link.is_foreign(welcome):
             self._on_connection_refused(Refused("WrongCluster", f"this is node {welcome.node} of cluster {welcome.cluster_id}"))
         elif not self._link.welcomed(welcome, self.now_ms):
@@ -944,26 +937,22 @@ class ClientSession:
         if self.session_id is None and self._opening is None and not paused and (self._wanted or self._calls.wants_session()):
             self._opening = Request(self._calls.new_id(), Kind.OPEN, self._open_command)
             self._send_requests([(self._opening, self._open_command)])
-        while (due := self._calls.next_due(self.session_id, self.attachment_id, paused=paused)) and not self._send_requests(due):
-            pass  # Loop, because a request that cannot be sent may unblock the next one with its `order` key.
+        if due := self._calls.next_due(self.session_id, self.attachment_id, paused=paused):
+            self._send_requests(due)
         if self._subscriptions.due and self.attachment_id is not None:
             self._effects.send += self._subscriptions.messages(self.attachment_id)
 
-    def _send_requests(self, due: Iterable[Due]) -> bool:
-        """Send requests on the current connection. Return False if one has failed instead, because a node would misread it."""
-        messages, now_ms, seq_before, are_sent = self._effects.send, self.now_ms, self._seq, True
+    def _send_requests(self, due: Iterable[Due]) -> None:
+        """Send requests on the current connection."""
+        messages, now_ms, seq_before = self._effects.send, self.now_ms, self._seq
         may_not_know = self._link.known.may_not_know
         for request, content in due:
             body = content
             kind = type(request.body)
-            # Check whether a node of an earlier release can decode the request.  A `Call` that is sent for another session (see
-            # `renew`) is always checked: the node knows the `Call` wrapper, but may not know the operation inside it.
+            # A `Call` that is sent for another session (see `renew`) is always checked: the node knows the `Call` wrapper, but may
+            # not know all fields of the operation inside it.
             if kind is not Renewal and (kind is Call or may_not_know(kind)):
                 body = self._link.readable(content)
-                if type(body) is Failed:
-                    self._on_request_failed(request, body)
-                    are_sent = False
-                    continue
             seq = self._seq = self._seq + 1
             self._in_flight[seq] = request
             request.sends += 1
@@ -976,15 +965,12 @@ class ClientSession:
                 messages.append(SubmitCommand(seq, body, request.can_wait, request.within))
         if self._seq > seq_before and self._keep_alives.unanswered_since_ms is None:
             self._keep_alives.unanswered_since_ms = now_ms
-        return are_sent
 
     def _send_keep_alive(self) -> None:
         """Renew the lease.  An attached client only asks whether the session lives, and for its revocations."""
         assert self.session_id is not None
         assert self.attachment_id is not None
-        body: Renewal | SessionInfo = Renewal(self.session_id, self._generation, self.attachment_id, self._revocations.acknowledged)
-        if self.config.attached and not self._link.knows_revocations:
-            body = SessionInfo(self.session_id)
+        body = Renewal(self.session_id, self._generation, self.attachment_id, self._revocations.acknowledged)
         request = Request(self._calls.new_id(), Kind.KEEP_ALIVE, body)
         self._keep_alives.sent(request, self.ttl_ms, self.now_ms)
         self._send_requests([(request, body)])

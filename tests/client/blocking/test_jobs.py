@@ -12,12 +12,10 @@ from msgspec.structs import replace
 from coord_core import CoordError, LockLost
 from coord_core.client.jobs import NO_OWNER, Jobs, Taken, rate_need
 from coord_core.client.runtime.driver import Driver
-from coord_core.errors import UnsupportedVersion
 from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, AllGranted, Blocked, Need, Wait
 from coord_core.protocol.locks import LockBroken
 from coord_core.protocol.revocations import Revocation
 from tests.client.interrupting import interrupt_everywhere
-from tests.client.memory_node import in_memory
 from tests.client.shells import SyncShell
 from tests.support.servers import Nodes
 from tests.support.waiting import until_async
@@ -198,13 +196,4 @@ async def test_lock_whose_break_is_known_before_its_grant_is_not_handed_out(scen
     monkeypatch.setattr(Driver, "submit", submit_and_learn_of_a_break)
     with pytest.raises(LockLost, match="it hangs"):
         await scene.acquire()
-    await scene.check_nothing_is_held()
-
-
-async def test_cluster_of_an_older_version_refuses_jobs(shell: SyncShell, nodes: Nodes) -> None:
-    (server,) = await nodes.cluster("n1", hold_version=4, open_storage=in_memory)
-    scene = Scene(shell, [server.client_address], nodes)
-    for call in (scene.acquire, partial(scene.go, scene.jobs.pause, "/pause", 1), partial(scene.go, scene.jobs.recheck, "/lot")):
-        with pytest.raises(UnsupportedVersion, match="version 5"):
-            await call()
     await scene.check_nothing_is_held()

@@ -136,7 +136,7 @@ async def test_consumer_that_never_yields_to_the_loop_keeps_its_session(shell: S
 
 @REAL
 async def test_standby_consumer_receives_messages_published_while_it_waited(shell: Shell, addresses: Addresses) -> None:
-    """Also if the previous consumer, such as one of an older release, has stored no start."""
+    """Also if the previous consumer has stored no start."""
     topic, other = shell.connect(addresses).topic("/orders"), shell.connect(addresses).topic("/orders")
     await publish(shell, topic, b"old")
     await shell.go(topic.claim, "billing")
@@ -182,16 +182,9 @@ async def test_claiming_a_consumer_group_fails_if_the_session_is_lost_midway(
 # --- topics that are deleted and recreated ----------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=[0, 1], ids=["these nodes", "nodes of the first release"])
-async def mixed(request: pytest.FixtureRequest, nodes: Nodes) -> Addresses:
-    """The address of a node, which may keep the cluster at the first machine version."""
-    (server,) = await nodes.cluster("n1", hold_version=request.param, open_storage=in_memory)
-    return [server.client_address]
-
-
-async def test_consumer_continues_with_the_first_message_of_a_recreated_topic(shell: Shell, mixed: Addresses) -> None:
+async def test_consumer_continues_with_the_first_message_of_a_recreated_topic(shell: Shell, node: Addresses) -> None:
     """Its offset in the old topic does not apply to the new one."""
-    topic, other = shell.connect(mixed).topic("/orders"), shell.connect(mixed).topic("/orders")
+    topic, other = shell.connect(node).topic("/orders"), shell.connect(node).topic("/orders")
     await publish(shell, topic, *[b"old"] * 5)
     subscription = await start(shell, topic, "earliest")
     for _ in range(5):
@@ -205,9 +198,9 @@ async def test_consumer_continues_with_the_first_message_of_a_recreated_topic(sh
     assert (group.committed, group.owner is None) == (2, False)
 
 
-async def test_manual_commit_applies_only_to_the_topic_that_was_read(shell: Shell, mixed: Addresses) -> None:
+async def test_manual_commit_applies_only_to_the_topic_that_was_read(shell: Shell, node: Addresses) -> None:
     """Also through another handle: the client knows what it has claimed."""
-    client = shell.connect(mixed)
+    client = shell.connect(node)
     topic = client.topic("/orders")
     await publish(shell, topic, b"0", b"1")
     subscription = await start(shell, topic, "earliest", commit=False)
@@ -221,9 +214,9 @@ async def test_manual_commit_applies_only_to_the_topic_that_was_read(shell: Shel
     assert await shell.go(client.topic("/orders").commit, "billing", 1) == 1
 
 
-async def test_message_cannot_be_committed_to_a_recreated_topic(shell: Shell, mixed: Addresses) -> None:
+async def test_message_cannot_be_committed_to_a_recreated_topic(shell: Shell, node: Addresses) -> None:
     """A client that reads without a claim commits nothing to a later topic, also if messages come inside notifications."""
-    topic, other = shell.connect(mixed).topic("/orders"), shell.connect(mixed).topic("/orders")
+    topic, other = shell.connect(node).topic("/orders"), shell.connect(node).topic("/orders")
     subscription = topic.subscribe()
     await shell.go(subscription.start)
     for _ in range(2):

@@ -152,7 +152,7 @@ async def test_dropped_bus_is_cleaned_up_unless_it_has_consumers(shell: Shell, n
 
 
 async def test_messages_of_a_dropped_consumer_can_still_be_committed(shell: Shell, node: list[str]) -> None:
-    """`for piece in lot.consume(commit=False): break`, and then `lot.commit`, as programs of the first release do."""
+    """`for piece in lot.consume(commit=False): break`, and then `lot.commit`."""
     client = shell.connect(node)
     lot, topic = client.parking("/lot"), client.topic("/t")
     await shell.go(lot.park, "k", "one", b"x", lock="/l")

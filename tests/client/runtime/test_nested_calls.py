@@ -103,18 +103,6 @@ async def test_listener_that_waits_for_a_result_after_a_timeout_elsewhere_causes
     assert await until_async(lambda: results, timeout_s=TIMEOUT_S) == [["deadlock"]]
 
 
-async def test_join_listener_can_call_the_new_member_in_a_cluster_below_machine_version_4(shell, nodes):
-    (server,) = await nodes.cluster("n1", hold_version=3)
-    client, answers = shell.connect([server.client_address]), []
-    group = client.group("/g")
-    group.callback("greet")(lambda: "hello")
-    await shell.go(
-        group.on_join, function(shell, lambda each: answers.append((yield partial(group.member(each).execute, "greet"))))
-    )
-    made = await soon(shell.go(group.join, timeout=NEVER_S), shell.go(client.bus("/bus").consumer, "a", print, timeout=NEVER_S))
-    assert ([reasons(each) for each in made], answers) == ([[], []], ["hello"])
-
-
 @pytest.mark.usefixtures("frequent_keep_alives")
 def test_member_that_rejoins_from_a_state_listener_can_be_called_by_join_listeners(tmp_path):
     url, answers, members = f"coord+embedded://{tmp_path}", queue.SimpleQueue(), queue.SimpleQueue()

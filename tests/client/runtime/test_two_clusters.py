@@ -131,7 +131,7 @@ async def test_url_with_host_aliases_and_dead_or_silent_addresses_is_accepted(no
 
 
 @pytest.mark.usefixtures("long_check_timeouts")
-@pytest.mark.parametrize("has_ids", [True, False], ids=["process ids", "database or older release"])
+@pytest.mark.parametrize("has_ids", [True, False], ids=["process ids", "standby of a database"])
 @pytest.mark.parametrize(("chosen", "is_copy"), [("n2", False), ("n1", True)])
 async def test_load_balancer_that_follows_a_failover_is_not_mistaken_for_a_cloned_cluster(monkeypatch, has_ids, chosen, is_copy):
     """It leads to n1 first.  Then n2 confirms that it leads.  There are two leaders only if n1 itself confirms after that."""
