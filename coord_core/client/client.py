@@ -4,6 +4,7 @@ Making a client only parses the URL. The first call connects, on the event loop 
 one. All calls share one connection. Use a client on one event loop at a time.
 """
 
+import inspect
 import logging
 import math
 import weakref
@@ -33,7 +34,6 @@ from coord_core.client.resource_factory import AsyncResourceFactory
 from coord_core.client.runtime.driver import Lease, asyncio_loop
 from coord_core.client.succession import Succession
 from coord_core.client.token import refuse_pickling
-from coord_core.client.tricks.coroutines import mark_for_asyncio
 from coord_core.client.url import ClientUrl, hides_url
 from coord_core.client.view import SessionView
 from coord_core.errors import InvalidRequest, OutcomeUnknown, SessionClosed, Superseded
@@ -401,7 +401,7 @@ class AsyncClient(AsyncResourceFactory):
         yield from ()
         return self
 
-    # With `send`, `throw` and `close`, asyncio takes the client for a coroutine, as `asyncio.create_task(connect_async(url))` needs.
+    # `send`, `throw` and `close` make the client a coroutine, which `asyncio.create_task(connect_async(url))` needs.
     def send(self, value: object) -> NoReturn:
         asyncio_loop()
         raise StopIteration(self)
@@ -463,5 +463,5 @@ def connect_async(url: str, *, label: str = "") -> AsyncClient:
     return AsyncClient(url, label=label)
 
 
-# Released programs treat it as a coroutine function: `mock.patch`, for example, then makes a mock that can be awaited.
-mark_for_asyncio(connect_async)
+# Programs may await it, so `mock.patch` must make a mock that can be awaited.
+inspect.markcoroutinefunction(connect_async)

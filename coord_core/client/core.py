@@ -17,7 +17,7 @@ import socket
 import sys
 import time
 import weakref
-from _thread import RLock, get_ident
+from _thread import RLock
 from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple, NoReturn, Protocol, Self
 
@@ -259,7 +259,7 @@ class Core:
         await self._close_in_background(driver)
 
     def _may_be_awaited_by_work(self, driver: Driver) -> bool:
-        """Return whether the caller is a listener or a callback, or was started by work, as by `asyncio.wait_for`."""
+        """Return whether the caller is a listener or a callback, or was started by work, as by `asyncio.gather`."""
         return nested_calls.current() is not None or driver.work.includes_caller()
 
     def _stop_work(self, driver: Driver) -> None:
@@ -390,11 +390,6 @@ class Core:
         self.check_process()
         if self._driver is not None:
             self._driver.check_loop()
-
-    def running_loop(self) -> asyncio.AbstractEventLoop | None:
-        """Return the event loop of this client if it runs on the current thread; otherwise None."""
-        driver = self._driver
-        return driver.loop if driver is not None and get_ident() == driver.thread and driver.loop.is_running() else None
 
     @property
     def url(self) -> ClientUrl:

@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from tooz import tests
 from tooz.tests import test_coordination, test_partitioner
 
 from tests.support.dev_cluster import Dev
@@ -12,7 +11,6 @@ from tests.support.dev_cluster import Dev
 @pytest.fixture(autouse=True)
 def _set_test_url(cluster: Dev, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOOZ_TEST_URL", cluster.url)
-    monkeypatch.setattr(tests.TestWithCoordinator, "url", cluster.url, raising=False)  # tooz 7 reads it only once
 
 
 def more(name: str) -> Any:

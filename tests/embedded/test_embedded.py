@@ -149,7 +149,6 @@ def test_interpreter_exit_shuts_the_node_down_cleanly(url: str, directory: Path)
 
 
 @pytest.mark.more
-@pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="it starts no thread after the end of the main one")
 def test_first_client_can_be_made_after_the_end_of_the_main_thread(url: str):
     """uvloop cannot be imported then."""
     code = f"""

@@ -1,4 +1,4 @@
-"""Which event loop coord uses.  `python3 -m scripts.versions mwaa` runs these tests with releases of uvloop that have the bug."""
+"""Which event loop coord uses."""
 
 import asyncio
 import contextlib
@@ -16,10 +16,8 @@ from coord_core.system.event_loop import loop_factory
 from coord_core.wire.happy_eyeballs import connection_arguments
 
 
-@pytest.mark.parametrize(("version", "is_used"), [("0.21.0", False), ("0.22.1", False), ("0.23.0", True), ("1.0.0rc1", True)])
-def test_only_a_recent_uvloop_is_used(monkeypatch: pytest.MonkeyPatch, version: str, is_used: bool) -> None:
-    monkeypatch.setattr(uvloop, "__version__", version)
-    assert loop_factory() is (uvloop.new_event_loop if is_used else asyncio.new_event_loop)
+def test_uvloop_is_used() -> None:
+    assert loop_factory() is uvloop.new_event_loop
 
 
 def test_asyncio_is_used_without_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,27 +25,11 @@ def test_asyncio_is_used_without_uvloop(monkeypatch: pytest.MonkeyPatch) -> None
     assert loop_factory() is asyncio.new_event_loop
 
 
-OLD_UVLOOP = "import uvloop; uvloop.__version__ = '0.22.1'; del uvloop.new_event_loop"
-
-
 @pytest.mark.more
-def test_client_refuses_an_old_uvloop_under_gevent() -> None:
-    """With asyncio's own loop, the process would crash."""
-    code = f"""
-from gevent import monkey; monkey.patch_all()
-{OLD_UVLOOP}
-import coord_core
-coord_core.connect("coord://127.0.0.1:1").lock("/a").try_lock()
-"""
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
-    assert "InvalidConfig: with gevent or eventlet, coord needs uvloop 0.23" in done.stderr
-
-
-@pytest.mark.more
-def test_node_with_an_old_uvloop_warns_and_keeps_the_default_gc_thresholds(tmp_path: Path) -> None:
-    code = f"""
-{OLD_UVLOOP}
+def test_node_without_uvloop_warns_and_keeps_the_default_gc_thresholds(tmp_path: Path) -> None:
+    code = """
 import gc, signal, sys
+sys.modules["uvloop"] = None
 from coord_core.cli.main import run
 from coord_core.server.server import Server
 

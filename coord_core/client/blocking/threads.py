@@ -23,7 +23,7 @@ from coord_core.client.runtime.callers import context_of_caller
 from coord_core.client.tricks.gc_detection import is_collecting
 from coord_core.errors import InvalidRequest, LockLost, SessionClosed
 from coord_core.system import forks
-from coord_core.system.greenlets import Lock, Thread, new_held_lock, start_thread
+from coord_core.system.greenlets import new_held_lock, start_thread
 from coord_core.system.thread_loop import new_loop
 
 logger = logging.getLogger("coord.client")
@@ -47,9 +47,7 @@ class _BlockingCall:
         "_waiting",
     )
 
-    def __init__(
-        self, waiting: set[_BlockingCall], call: Call, undo: Undo | None, done: Lock, *, finish: bool, acquires: bool
-    ) -> None:
+    def __init__(self, waiting: set[_BlockingCall], call: Call, undo: Undo | None, *, finish: bool, acquires: bool) -> None:
         # The set of pending calls. A call is added before the loop gets it, and removes itself when it has an outcome.
         self._waiting = waiting
         self._call = call
@@ -66,7 +64,7 @@ class _BlockingCall:
         self._abandoned = False
         # This lock is held until there is an outcome. It is cheaper than a condition, and signal handlers run while `acquire`
         # waits.
-        self._done = done
+        self._done = new_held_lock()
 
     # This method runs on the caller's thread.
 
@@ -135,45 +133,6 @@ class _BlockingCall:
             undoing.add_done_callback(_log_failure)
 
 
-class _BorrowedThread:
-    """Replaces the thread of an event loop when Python 3.12 no longer starts threads, as in an `atexit` function.
-
-    The loop runs on the thread of a caller, while that one waits.
-    """
-
-    ident = None
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, end: Callable[[], None]) -> None:
-        self._loop = loop
-        self._shut_down = end
-
-    def is_alive(self) -> bool:
-        return not self._loop.is_closed()
-
-    def join(self, timeout: float | None = None) -> None:
-        if self.is_alive():
-            self._shut_down()
-
-    def new_held_lock(self) -> Lock:
-        return _LoopLock(self._loop)
-
-
-class _LoopLock:
-    """A `new_held_lock` that runs the event loop until it is released."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._is_free = False
-
-    def acquire(self) -> None:
-        while not self._is_free:
-            self._loop.run_forever()
-
-    def release(self) -> None:
-        self._is_free = True
-        self._loop.stop()
-
-
 class LoopThread:
     """A daemon thread that runs an event loop until stopped."""
 
@@ -185,16 +144,7 @@ class LoopThread:
         # is closed first, and then the calls in this set are failed. So no thread waits for a loop that has stopped.
         self._waiting: set[_BlockingCall] = set()
         forks.keep(self)
-        self._thread: Thread
-        # Factory of the lock on which the caller of a new call waits.
-        self._lock_factory = new_held_lock
-        try:
-            self._thread = start_thread(self._run_loop, "coord-client")
-        except RuntimeError:
-            if threading.main_thread().is_alive():
-                raise
-            self._thread = borrowed = _BorrowedThread(self._loop, self._shut_down)
-            self._lock_factory = borrowed.new_held_lock
+        self._thread = start_thread(self._run_loop, "coord-client")
 
     def call(
         self,
@@ -224,7 +174,7 @@ class LoopThread:
             raise InvalidRequest(
                 "a blocking call from the client's own event loop would wait for itself: call it from another thread"
             )
-        waiter = _BlockingCall(self._waiting, call, undo, self._lock_factory(), finish=finish, acquires=acquires)
+        waiter = _BlockingCall(self._waiting, call, undo, finish=finish, acquires=acquires)
         try:
             if wait is False:
                 self._schedule(waiter.start_in_background)

@@ -87,7 +87,7 @@ class Feed:
 
     def start_processing(self) -> None:
         """Record that the current task or thread processes an item, so that its calls block the subscription from now on."""
-        self.reader = reader(self._driver.loop)
+        self.reader = reader()
         if not self._is_iterated:
             self._is_iterated = True
             self._driver.iterated.add(self)

@@ -193,7 +193,7 @@ class AsyncDistributedLock(AsyncLockHandle):
                 answered.set_result(self._refusal is not None and self._refusal.reason == "cancelled")
         if grant is not None:
             self._depth, self._quarantine_ms = 1, 0
-            self._first_caller = callers.weak_key_of(callers.maker(callers.caller(loop)))
+            self._first_caller = callers.weak_key_of(callers.maker(callers.caller()))
         elif self._depth:  # Another task has acquired the lock meanwhile.
             self._enter_again()
             grant = self.grant
@@ -203,13 +203,13 @@ class AsyncDistributedLock(AsyncLockHandle):
         """Count another acquire of a reentrant handle that holds the lock.  Warn if it comes from another thread or task."""
         self._depth += 1
         driver = self._core.driver()
-        caller, first = callers.maker(callers.caller(driver.loop)), callers.holder_of(self._first_caller)
+        caller, first = callers.maker(callers.caller()), callers.holder_of(self._first_caller)
         if caller == first:
             return
         if not isinstance(caller, asyncio.Task):
             driver.habit_warnings.reentrant_handle_is_shared(self.path, "thread")
             return
-        # Nested code often runs in a task that the holder has started, as with `wait_for` and `gather`.
+        # Nested code often runs in a task that the holder has started, as with `gather`.
         if first is not None and not callers.has_ended(first) and first not in callers.inherited_holders():
             driver.habit_warnings.reentrant_handle_is_shared(self.path, "task")
 

@@ -229,7 +229,7 @@ class HeldGrants(dict[Hashable, HeldGrant]):
 
     def __init__(self, client: Core) -> None:
         self.client = client
-        # This holds the grants that a helper task acquired on behalf of another task, as happens with `asyncio.wait_for`. The outer
+        # This holds the grants that a helper task acquired on behalf of another task, as happens with `asyncio.gather`. The outer
         # key is the task that called `acquire`, and the inner key is the helper task.
         self._by_caller: dict[Hashable, dict[Hashable, HeldGrant]] = {}
         self._by_token: dict[FencingToken, HeldGrant] = {}
@@ -422,7 +422,7 @@ class AsyncLockHandle(Handle, ABC):
 
     def _current_holder_key(self) -> Hashable:
         """Return the holder key of the current task or thread; None for a reentrant handle."""
-        return None if self._reentrant else callers.caller(self._client.running_loop())
+        return None if self._reentrant else callers.caller()
 
     def _held_by_this_task(self) -> HeldGrant | None:
         """Return the grant of the current task, or else that of the task that started it."""
@@ -435,7 +435,7 @@ class AsyncLockHandle(Handle, ABC):
 
     def _is_held_by_this_job(self) -> bool:
         """Return whether the current task or thread would certainly wait for itself."""
-        caller = callers.caller(self._client.running_loop())
+        caller = callers.caller()
         held = self._held.get(caller)
         return (
             held is not None
@@ -470,7 +470,7 @@ class AsyncLockHandle(Handle, ABC):
             self._client.check_caller_works()
         if self._held.client is not self._core:
             self._drop_former_grants()
-        caller = callers.caller(driver.loop)
+        caller = callers.caller()
         holder, site = None if self._reentrant else caller, callers.call_site_of(caller)
         if (self._held or self._acquiring) and not self._can_acquire(holder, site, operation):
             return None
@@ -648,7 +648,7 @@ class AsyncLockHandle(Handle, ABC):
         assert held is not None
         held.is_in_statement = hold.exit is not None
         if held.is_in_statement:
-            grant._start_work(callers.caller(self._core.running_loop()))
+            grant._start_work(callers.caller())
         return grant
 
     async def _leave(self, held: HeldGrant | None, error: BaseException | None) -> None:

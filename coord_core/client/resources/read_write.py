@@ -188,7 +188,7 @@ class AsyncReadWriteHandle(AsyncLockHandle):
             return False
         # Check only the task that runs this call. The task that started the call may continue meanwhile and release the lock, so
         # its locks cause no deadlock.
-        caller = callers.caller(self._client.driver().loop)
+        caller = callers.caller()
         held = self._client.reads_writes.get((self._full_path, callers.job_of(caller)), {})
         # A pool thread runs many jobs.  A lock that it has acquired without a `with` statement may be released by another thread,
         # so waiting for that lock is no deadlock.

@@ -75,14 +75,11 @@ class CallbackThread:
             threading.Thread(target=run if overtakes else self._run_queued_callbacks, name="coord-callbacks", daemon=True).start()
         except RuntimeError:
             self._has_thread = overtakes
-            if threading.main_thread().is_alive():
-                with self._lock:
-                    self._running.discard(activity)
-                raise
-            run()  # Run the callback on this thread, because Python 3.12 starts no threads after the main thread has ended.
-        else:
-            if not overtakes:
-                self._jobs.put(run)
+            with self._lock:
+                self._running.discard(activity)
+            raise
+        if not overtakes:
+            self._jobs.put(run)
 
     def _run_queued_callbacks(self) -> None:
         while (run := self._jobs.get()) is not None:

@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import functools
+import inspect
 import threading
 import weakref
 from asyncio import Task
@@ -13,7 +14,7 @@ import msgspec
 
 from coord_core.client.lock_habits import add_advice
 from coord_core.client.tricks import frames
-from coord_core.client.tricks.coroutines import CoroutineFunctions, mark_coroutine_function
+from coord_core.client.tricks.coroutines import CoroutineFunctions
 from coord_core.client.tricks.frames import Stack
 from coord_core.system.greenlets import current_greenlet, patched_by
 
@@ -52,12 +53,13 @@ _recording_methods = CoroutineFunctions()
 def records_caller[F: Callable[..., Coroutine[Any, Any, object]]](method: F) -> F:
     """Decorate a coroutine method of a handle, so that `maker` knows which task has called it if another task runs the call.
 
-    `asyncio.wait_for` runs a call in a task of its own before Python 3.12, and `asyncio.create_task` always does.
+    `asyncio.create_task`, `gather` and `shield` run a call in a task of its own.
     """
 
     def call(handle: Any, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, object]:
+        handle._follow_successor()  # the methods read the handle's owner, which differs in a forked child
         try:
-            task = asyncio.current_task(handle._client.running_loop())
+            task = asyncio.current_task()
         except RuntimeError:  # no event loop runs yet, as in `asyncio.run(lock.acquire())`
             task = None
         if task is None:
@@ -74,7 +76,7 @@ def records_caller[F: Callable[..., Coroutine[Any, Any, object]]](method: F) -> 
 
     _recording_methods.add(method)
     functools.update_wrapper(call, method)
-    mark_coroutine_function(call)
+    inspect.markcoroutinefunction(call)  # frameworks such as FastAPI await the result only of a coroutine function
     return cast(F, call)
 
 
@@ -85,13 +87,10 @@ def maker(holder: Hashable) -> Hashable:
     return task if task is not None and task is not holder and _recording_methods.is_run_by(holder) else holder
 
 
-def caller(loop: asyncio.AbstractEventLoop | None = None) -> Hashable:
-    """Return the current task, or the thread or greenlet of a blocking call.
-
-    `loop`: the event loop that runs on this thread, if it is known. Python 3.11 asks the system for the process id to find it.
-    """
+def caller() -> Hashable:
+    """Return the current task, or the thread or greenlet of a blocking call."""
     try:
-        task = asyncio.current_task(loop)
+        task = asyncio.current_task()
     except RuntimeError:  # no event loop runs on this thread
         return thread()
     waiting = _blocked_caller.get()

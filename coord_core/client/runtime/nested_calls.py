@@ -82,9 +82,9 @@ def record_iteration() -> None:
     _caller_processes_item.set(is_loop or threading.get_ident() == threading.main_thread().ident)
 
 
-def reader(loop: asyncio.AbstractEventLoop) -> Hashable:
+def reader() -> Hashable:
     """Return the task or thread that processes the item that an iterator returns now; None if that is not known."""
-    return caller(loop) if _caller_processes_item.get() else None
+    return caller() if _caller_processes_item.get() else None
 
 
 class Wait:
@@ -96,7 +96,7 @@ class Wait:
         self._driver, self._activity = driver, current()
         blocked = () if self._activity is None else self._activity.blocked
         if driver.iterated:
-            me, cluster = caller(driver.loop), driver.session.cluster_id
+            me, cluster = caller(), driver.session.cluster_id
             blocked += tuple((cluster, feed.subscription) for feed in driver.iterated if feed.reader == me)
         self.blocked: Blocked = blocked[-WITHIN_MAX:]
 

@@ -34,7 +34,7 @@ class Kind(Enum):
     CLOSE = 6
 
 
-#: An alias for the hot path: Python 3.11 takes a tenth of a microsecond to look up a member of an enum.
+#: An alias for the hot path: a global is looked up faster than a member of an enum.
 CALL = Kind.CALL
 
 

@@ -2,11 +2,10 @@
 
 Each module describes what a user would see without it.  docs/adr/0088-interpreter-tricks.md names the tests that show this.
 
-- `coroutines`: makes a plain function look like a coroutine function, and finds out which function a task runs.
+- `coroutines`: finds out which function a task runs.
 - `with_statement`: makes `__exit__` a descriptor, so that an interrupted `with` statement still releases what it holds.
 - `forced_gc`: runs the garbage collector when a process waits for its own lock.
 - `gc_detection`: finds out whether the current code runs inside the garbage collector.
 - `frames`: reads the call stack to find jobs of thread pools and `for` loops.
-- `thread_stacks`: reads the stacks of other threads, with the garbage collector turned off.
 - `tagged_float`: stores a session's number in the low bits of a deadline.
 """

@@ -3,11 +3,9 @@
 import contextvars
 import sys
 import traceback
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable
 from opcode import opmap
 from types import CodeType, FrameType
-
-from coord_core.client.tricks.thread_stacks import read_stacks
 
 #: The code and the current instruction of each function that runs on a thread, the innermost first.
 Stack = list[tuple[CodeType, int]]
@@ -49,23 +47,20 @@ def contexts_of_threads() -> list[contextvars.Context]:
 
     Such a function goes on when its task is cancelled.  Without this, the client would give up a leadership while it still runs.
     """
-    return read_stacks(lambda stacks: list(_contexts_in(stacks.values())))
-
-
-def _contexts_in(stacks: Iterable[FrameType]) -> Iterator[contextvars.Context]:
-    for innermost in stacks:
+    contexts = []
+    for innermost in sys._current_frames().values():
         for frame, _ in traceback.walk_stack(innermost):
             if frame.f_code.co_qualname == _RUN_JOB_FUNCTION_NAME:
-                item = frame.f_locals.get("self")
-                # The job is `partial(context.run, function)`.  From Python 3.14 on, it is in a tuple with its arguments.
-                job = getattr(item, "task", [getattr(item, "fn", None)])[0]
+                # The task is `(partial(context.run, function), args, kwargs)`.  A job that has failed drops its `self`.
+                job = getattr(frame.f_locals.get("self"), "task", [None])[0]
                 if isinstance(context := getattr(getattr(job, "func", None), "__self__", None), contextvars.Context):
-                    yield context
+                    contexts.append(context)
+    return contexts
 
 
 def thread_ids() -> set[int]:
     """Return the ids of all threads.  `threading.enumerate` omits those that C code has started: they would count as ended."""
-    return read_stacks(set)
+    return set(sys._current_frames())
 
 
 def is_called_by_for_loop(depth: int) -> bool:

@@ -255,13 +255,6 @@ async def use_async():
         await client.value("/last-words").set(b"done")
     print("used")
 
-def refuse(thread):
-    raise RuntimeError("can't create new thread at interpreter shutdown")
-
-def use_without_threads():
-    threading.Thread.start = refuse
-    use()
-
 def work():
     threading.main_thread().join()
     use()
@@ -269,16 +262,15 @@ def work():
 """
 
 
-@pytest.mark.quick(0, more=4)
+@pytest.mark.quick(0, more=3)
 @pytest.mark.parametrize(
     "script",
     [
         "atexit.register(use)",
-        "atexit.register(use_without_threads)  # Python 3.12 starts none then",
         "atexit.register(lambda: asyncio.run(use_async()))",
         "threading.Thread(target=work).start()",
     ],
-    ids=["atexit", "atexit without threads", "asyncio", "thread"],
+    ids=["atexit", "asyncio", "thread"],
 )
 @pytest.mark.parametrize("loaded", ["coord_core.connect", "pass"], ids=["loaded", "not loaded"])
 async def test_first_client_can_be_made_after_the_end_of_the_main_thread(script: str, loaded: str, fake: FakeCluster) -> None:

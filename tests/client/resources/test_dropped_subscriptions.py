@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -39,8 +40,7 @@ async def test_lock_whose_grant_is_dropped_stays_held(shell: Shell, node: list[s
     """`client.lock("/h").acquire()` is enough for a program that must run only once. Inspecting the grant changes nothing."""
     client, other = shell.connect(node), shell.connect(node)
     grant = await shell.go(client.lock("/h").acquire)
-    # Use `dir`, not `inspect.getmembers`: Python 3.11.2 raises an error for `__weakref__` of a dataclass with slots.
-    assert {"__exit__", "__aexit__"} & {name for name in dir(grant) if name != "__weakref__" and getattr(grant, name, None)}
+    assert {"__exit__", "__aexit__"} & {name for name, member in inspect.getmembers(grant) if member}
     del grant
     gc.collect()
     await shell.go(client.value("/after").set, b"a release")

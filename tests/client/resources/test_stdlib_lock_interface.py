@@ -2,6 +2,7 @@
 
 import _thread
 import asyncio
+import inspect
 import logging
 import os
 import threading
@@ -423,5 +424,5 @@ async def test_async_client_is_made_with_and_without_await(fake: FakeCluster) ->
 
 def test_async_client_and_its_decorators_are_made_without_an_event_loop() -> None:
     client = coord_core.connect_async("coord://localhost")
-    assert asyncio.iscoroutinefunction(client.lock("/a").if_free()(asyncio.sleep))
+    assert inspect.iscoroutinefunction(client.lock("/a").if_free()(asyncio.sleep))
     assert asyncio.run(client) is client

@@ -1,4 +1,4 @@
-"""A call of a handle means the same if another task runs it, as `asyncio.wait_for(lock.acquire(), 5)` does before Python 3.12."""
+"""A call of a handle means the same if another task runs it, as with `asyncio.create_task(lock.acquire())`."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -22,7 +22,6 @@ async def wait_for(call: Coroutine[Any, Any, Any]) -> Any:
 
 
 async def in_new_task(call: Coroutine[Any, Any, Any]) -> Any:
-    """Do what `wait_for` does before Python 3.12."""
     return await asyncio.create_task(call)
 
 

@@ -63,5 +63,5 @@ def test_methods_of_locks_are_coroutine_functions(kind: type) -> None:
         method = getattr(kind, name)
         assert inspect.isfunction(method)
         assert inspect.iscoroutinefunction(method)
-        assert asyncio.iscoroutinefunction(method.__get__(object()))
+        assert inspect.iscoroutinefunction(method.__get__(object()))
         assert next(iter(inspect.signature(method).parameters)) == "self"
