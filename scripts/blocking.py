@@ -72,11 +72,7 @@ EXTRA_IMPORTS = {
     "BlockingContext": f"{PACKAGE}.blocking.bridge",
     "BaseClient": f"{PACKAGE}.blocking.base_client",
     "by_hand": f"{PACKAGE}.blocking",
-    **dict.fromkeys(("advises", "hides_catch_all", "unknown_keyword"), f"{PACKAGE}.lock_habits"),
-    "Never": "typing",
 }
-#: The results of the methods that make a lock's handle.  Their errors for unknown arguments get advice, like those of acquires.
-ADVISED_RESULTS = {"AsyncDistributedLock", "AsyncDistributedSemaphore", "AsyncReadWriteHandle", "AsyncReadWriteLock"}
 
 Method = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -162,8 +158,6 @@ class Form:
                 yield ast.unparse(node)
             elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 yield from self._method(node)
-            elif isinstance(node, ast.If):  # a `__getattr__` that type checkers must not see
-                yield ast.unparse(node)
 
     def _method(self, node: Method) -> Iterator[str]:
         if node.name in LEFT_OUT.get(self._node.name, ()):
@@ -177,11 +171,6 @@ class Form:
                 body = body.removeprefix("return ")
             result = blocking_type(_return_annotation(node))
             decorator, parameters = _property_decorator(node), blocking_type(ast.unparse(node.args))
-            if _return_annotation(node) in ADVISED_RESULTS:
-                decorator = "@advises\n"
-            elif node.name in ("acquire", "try_acquire") and _return_annotation(node) == "AsyncGrant | None":
-                decorator, parameters = "@hides_catch_all\n", f"{parameters}, **unknown: Never"
-                body = f"if unknown:\n    raise unknown_keyword(self.{node.name}, unknown)\n{body}"
             head = f"{decorator}def {node.name}{_type_parameters(node)}({parameters}) -> {result}:"
             yield f"{head}\n" + _indent(f"{_docstring(node, by_hand)}\n{body}".lstrip())
 

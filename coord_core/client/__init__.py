@@ -11,7 +11,7 @@
 - `detached`: names sessions that outlive their process.  `view`: the public view of a session.
 - `for_plugins`: the internal names that the plugins and the console may use.  `jobs`: takes several locks and rates at once.
 - `arguments`: validates arguments.  `path_templates`: fills them into the path of a decorator.
-- `forms`: decorators that configure the blocking form of a method.  `lock_habits`: advice for users of other libraries' locks.
+- `forms`: decorators that configure the blocking form of a method.  `lock_habits`: warnings for users of other libraries' locks.
 - `tricks`: all code that depends on the interpreter's internals, with the reasons.
 """
 

@@ -4,12 +4,10 @@ Written by `scripts/blocking.py`: change the async classes instead.
 """
 
 from collections.abc import Sequence
-from typing import Never
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Attempt, Grant, LockHandle
 from coord_core.client.blocking.watch import Watch
-from coord_core.client.lock_habits import hides_catch_all, unknown_keyword
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.lock_handle import Job
 from coord_core.protocol.locks import LockBroken, LockClosure, LockParty
@@ -33,7 +31,6 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     the other. `with lock as grant:` acquires and releases.
     """
 
-    @hides_catch_all
     def acquire(
         self,
         timeout: Seconds | None = None,
@@ -42,7 +39,6 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         lock_delay: Seconds | None = None,
         job: Job | None = None,
         order: Order | None = None,
-        **unknown: Never,
     ) -> Grant | None:
         """Take the lock, waiting for it in order of arrival, or by `order`.
 
@@ -79,19 +75,14 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
                 acquired, then acquire it again.
             WrongType: The path belongs to a resource of another type.
         """
-        if unknown:
-            raise unknown_keyword(self.acquire, unknown)
         return self._client.acquire(
             lambda: self._inner.acquire(timeout, blocking=blocking, lock_delay=lock_delay, job=job, order=order),
             self._inner._release_grant,
             self._to_blocking_grant,
         )
 
-    @hides_catch_all
-    def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None, **unknown: Never) -> Grant | None:
+    def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None) -> Grant | None:
         """Take the lock if it is free now: `acquire`, but by default without waiting."""
-        if unknown:
-            raise unknown_keyword(self.try_acquire, unknown)
         return self._client.acquire(
             lambda: self._inner.try_acquire(timeout, job=job), self._inner._release_grant, self._to_blocking_grant
         )

@@ -5,11 +5,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from coord_core.client.arguments import IntLike, check_not_deferred, no_generator_function, plain_function
 from coord_core.client.blocking.bridge import Blocking, Bridge
-from coord_core.client.lock_habits import GRANT_ATTRIBUTES, HANDLE_ATTRIBUTES, missing_attribute
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.attempt import AsyncAttempt
 from coord_core.client.resources.lock import AsyncDistributedLock
@@ -46,11 +45,6 @@ class Grant:
 
     _inner: AsyncGrant = field(repr=False)
     _client: Bridge = field(repr=False, compare=False)
-
-    if not TYPE_CHECKING:  # type checkers would accept every name
-
-        def __getattr__(self, name: str) -> object:
-            return missing_attribute(self, name, GRANT_ATTRIBUTES)
 
     def __repr__(self) -> str:
         return f"Grant(path={self.path!r}, token={self.token}, session_id={self.session_id}, attachment_id={self.attachment_id})"
@@ -122,11 +116,6 @@ class Grant:
 
 class LockHandle[H: AsyncLockHandle](Blocking[H]):
     """Base class of the handles of locks, semaphores and read-write locks."""
-
-    if not TYPE_CHECKING:  # type checkers would accept every name
-
-        def __getattr__(self, name: str) -> object:
-            return missing_attribute(self, name, HANDLE_ATTRIBUTES)
 
     @property
     def token(self) -> FencingToken | None:

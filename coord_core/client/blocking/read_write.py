@@ -3,12 +3,9 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
-from typing import TYPE_CHECKING, Never
-
 from coord_core.client.arguments import IntLike, Seconds
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
-from coord_core.client.lock_habits import READ_WRITE_ATTRIBUTES, advises, hides_catch_all, missing_attribute, unknown_keyword
 from coord_core.client.resources.read_write import AsyncReadWriteHandle, AsyncReadWriteLock
 from coord_core.protocol.read_write import ReadWriteState
 
@@ -27,17 +24,10 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
     Made by `Client.read_write_lock`.
     """
 
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> object:
-            return missing_attribute(self, name, READ_WRITE_ATTRIBUTES)
-
-    @advises
     def read(self) -> ReadWriteHandle:
         """Return a handle for one reader: `with lock.read():`."""
         return ReadWriteHandle(self._client, self._inner.read())
 
-    @advises
     def write(self) -> ReadWriteHandle:
         """Return a handle for one writer: `with lock.write() as grant:`."""
         return ReadWriteHandle(self._client, self._inner.write())
@@ -75,8 +65,7 @@ class ReadWriteHandle(LockHandle[AsyncReadWriteHandle]):
         """True for a writer, which excludes everyone else. False for a reader, which excludes writers."""
         return self._inner.writes
 
-    @hides_catch_all
-    def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True, **unknown: Never) -> Grant | None:
+    def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> Grant | None:
         """Take the lock, waiting for it in order of arrival.
 
         Args:
@@ -93,17 +82,12 @@ class ReadWriteHandle(LockHandle[AsyncReadWriteHandle]):
                 the lock first. If another task will release it, pass a `timeout`.
             CoordError: As `DistributedLock.acquire` does.
         """
-        if unknown:
-            raise unknown_keyword(self.acquire, unknown)
         return self._client.acquire(
             lambda: self._inner.acquire(timeout, blocking=blocking), self._inner._release_grant, self._to_blocking_grant
         )
 
-    @hides_catch_all
-    def try_acquire(self, timeout: Seconds = 0, **unknown: Never) -> Grant | None:
+    def try_acquire(self, timeout: Seconds = 0) -> Grant | None:
         """Take the lock if that is possible now: `acquire`, but by default without waiting."""
-        if unknown:
-            raise unknown_keyword(self.try_acquire, unknown)
         return self._client.acquire(lambda: self._inner.try_acquire(timeout), self._inner._release_grant, self._to_blocking_grant)
 
     def release(self, *, wait: bool = True) -> None:

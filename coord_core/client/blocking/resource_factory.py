@@ -22,14 +22,12 @@ from coord_core.client.blocking.read_write import ReadWriteLock
 from coord_core.client.blocking.semaphore import DistributedSemaphore
 from coord_core.client.blocking.topic import DistributedTopic
 from coord_core.client.blocking.value import DistributedValue
-from coord_core.client.lock_habits import advises
 from coord_core.client.resources.topic_data import TopicListed
 
 
 class ResourceFactory(BaseClient):
     """Makes the handles of all resources. To make one sends nothing."""
 
-    @advises
     def lock(
         self,
         path: ResourcePath,
@@ -85,7 +83,6 @@ class ResourceFactory(BaseClient):
             ),
         )
 
-    @advises
     def semaphore(
         self,
         path: ResourcePath,
@@ -127,7 +124,6 @@ class ResourceFactory(BaseClient):
             ),
         )
 
-    @advises
     def read_write_lock(self, path: ResourcePath, *, label: str | None = None) -> ReadWriteLock:
         """Return the read-write lock at `path`.
 

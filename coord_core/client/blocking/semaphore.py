@@ -4,11 +4,9 @@ Written by `scripts/blocking.py`: change the async classes instead.
 """
 
 from collections.abc import Sequence
-from typing import Never
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
-from coord_core.client.lock_habits import hides_catch_all, unknown_keyword
 from coord_core.client.resources.lock_handle import Job
 from coord_core.client.resources.semaphore import AsyncDistributedSemaphore
 from coord_core.protocol.semaphores import SemaphoreParty, SemaphoreState
@@ -41,7 +39,6 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         """The number of permits that it takes at a time."""
         return self._inner.permits
 
-    @hides_catch_all
     def acquire(
         self,
         timeout: Seconds | None = None,
@@ -50,7 +47,6 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         permits: IntLike | None = None,
         job: Job | None = None,
         order: Order | None = None,
-        **unknown: Never,
     ) -> Grant | None:
         """Take permits, waiting for them in order of arrival, or by `order`.
 
@@ -71,19 +67,14 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         Raises:
             CoordError: As `DistributedLock.acquire` does.
         """
-        if unknown:
-            raise unknown_keyword(self.acquire, unknown)
         return self._client.acquire(
             lambda: self._inner.acquire(timeout, blocking=blocking, permits=permits, job=job, order=order),
             self._inner._release_grant,
             self._to_blocking_grant,
         )
 
-    @hides_catch_all
-    def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None, **unknown: Never) -> Grant | None:
+    def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None) -> Grant | None:
         """Take permits if they are free now: `acquire`, but by default without waiting."""
-        if unknown:
-            raise unknown_keyword(self.try_acquire, unknown)
         return self._client.acquire(
             lambda: self._inner.try_acquire(timeout, job=job), self._inner._release_grant, self._to_blocking_grant
         )

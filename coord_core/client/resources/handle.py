@@ -10,7 +10,6 @@ from functools import wraps
 from typing import Any, ClassVar, NamedTuple, Self, cast
 
 from coord_core.client.core import Core
-from coord_core.client.lock_habits import add_advice
 from coord_core.client.token import refuse_pickling
 from coord_core.system import forks
 
@@ -35,11 +34,7 @@ def makes_handle[F: Callable[..., Handle]](method: F) -> F:
 
     @wraps(method)
     def make(maker: Any, /, *args: Any, **kwargs: Any) -> Handle:
-        try:
-            handle = method(maker, *args, **kwargs)
-        except TypeError as error:
-            add_advice(error, method, kwargs)
-            raise
+        handle = method(maker, *args, **kwargs)
         if not isinstance(maker, Handle):
             args = args[1:]
             kwargs.pop("path", None)

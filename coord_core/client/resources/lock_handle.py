@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain, takewhile
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, get_args
+from typing import Any, NamedTuple, Self, get_args
 
 import msgspec
 
@@ -31,7 +31,6 @@ from coord_core.client.arguments import (
     short_repr,
 )
 from coord_core.client.core import Core
-from coord_core.client.lock_habits import GRANT_ATTRIBUTES, HANDLE_ATTRIBUTES, missing_attribute
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.handle import Handle
 from coord_core.client.runtime import callers
@@ -108,11 +107,6 @@ class AsyncGrant:
     _ask: HolderQuery = field(repr=False, compare=False)
     #: The handle's function that releases this grant at the end of a `with` block.
     _leave: GrantReleaser | None = field(default=None, repr=False, compare=False)
-
-    if not TYPE_CHECKING:  # type checkers would accept every name
-
-        def __getattr__(self, name: str) -> object:
-            return missing_attribute(self, name, GRANT_ATTRIBUTES)
 
     def is_held_locally(self) -> bool:
         """Return whether this process may assume that it still holds the lock.
@@ -310,11 +304,6 @@ class AsyncLockHandle(Handle, ABC):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path} {f'token {self.token}' if self._held else 'not held'}>"
-
-    if not TYPE_CHECKING:  # type checkers would accept every name
-
-        def __getattr__(self, name: str) -> object:
-            return missing_attribute(self, name, HANDLE_ATTRIBUTES)
 
     @property
     def token(self) -> FencingToken | None:

@@ -4,13 +4,11 @@ The lock makes handles, with `read` and `write`. Each task that uses one is a re
 """
 
 from collections.abc import Hashable
-from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_limit
 from coord_core.client.core import Core
 from coord_core.client.forms import finishes
-from coord_core.client.lock_habits import READ_WRITE_ATTRIBUTES, missing_attribute
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle, makes_handle
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, HeldGrant, HeldGrants, dismissed_error
@@ -49,11 +47,6 @@ class AsyncReadWriteLock(Handle):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"
-
-    if not TYPE_CHECKING:  # type checkers would accept every name
-
-        def __getattr__(self, name: str) -> object:
-            return missing_attribute(self, name, READ_WRITE_ATTRIBUTES)
 
     @makes_handle
     def read(self) -> AsyncReadWriteHandle:

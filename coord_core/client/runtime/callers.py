@@ -12,7 +12,6 @@ from typing import Any, cast
 
 import msgspec
 
-from coord_core.client.lock_habits import add_advice
 from coord_core.client.tricks import frames
 from coord_core.client.tricks.coroutines import CoroutineFunctions
 from coord_core.client.tricks.frames import Stack
@@ -68,11 +67,7 @@ def records_caller[F: Callable[..., Coroutine[Any, Any, object]]](method: F) -> 
         elif (reference := weakref.ref(task)) is not _calling_task.get() and not _recording_methods.is_run_by(task):
             _calling_task.set(reference)
             _record_holder(reference)
-        try:
-            return method(handle, *args, **kwargs)
-        except TypeError as error:
-            add_advice(error, method, kwargs)
-            raise
+        return method(handle, *args, **kwargs)
 
     _recording_methods.add(method)
     functools.update_wrapper(call, method)

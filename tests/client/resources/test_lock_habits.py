@@ -1,10 +1,9 @@
-"""Habits from redis-py and `threading` get an error that names the right call, or one warning."""
+"""Habits from redis-py and `threading` get an error, or one warning."""
 
 import asyncio
-import inspect
 import logging
 import re
-from typing import Any
+from functools import partial
 
 import pytest
 
@@ -24,65 +23,29 @@ WITH_TIMEOUT = {
 HANDLES = {**WITH_TIMEOUT, "writer": lambda client, **options: client.read_write_lock("/a").write(**options)}
 MAKERS = {**HANDLES, "read-write lock": lambda client, **options: client.read_write_lock("/a", **options)}
 
-ADVICE = {"ttl": "ttl is in the URL", "expire": "don't expire", "blocking_timeout": "timeout=", "sleep": "does not poll"}
-
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.name == "coord.client" and each.levelno >= logging.WARNING]
 
 
-def assert_advice(call: Any, keyword: str, advice: str) -> None:
-    with pytest.raises(TypeError, match=f"got an unexpected keyword argument '{keyword}': .*{re.escape(advice)}"):
-        call(**{keyword: 3})
-
-
-async def test_keywords_of_other_libraries_get_advice(shell: Shell) -> None:
+@pytest.mark.parametrize("keyword", ["ttl", "expire", "blocking_timeout", "sleep"])
+async def test_keywords_of_other_libraries_are_refused(shell: Shell, keyword: str) -> None:
     client = shell.connect(NOWHERE)
-    for keyword, advice in ADVICE.items():
-        for make in MAKERS.values():
-            assert_advice(lambda make=make, **options: make(client, **options), keyword, advice)
-        for make in HANDLES.values():
-            assert_advice(make(client).acquire, keyword, advice)
-            assert_advice(make(client).try_acquire, keyword, advice)
-        assert_advice(client.lock("/a").lock, keyword, advice)
+    calls = [partial(make, client) for make in MAKERS.values()]
+    calls += [getattr(make(client), name) for make in HANDLES.values() for name in ("acquire", "try_acquire")]
+    for call in calls:
+        with pytest.raises(TypeError, match=f"got an unexpected keyword argument '{keyword}'"):
+            call(**{keyword: 3})
 
 
-async def test_positional_arguments_of_other_libraries_get_advice(shell: Shell) -> None:
-    client = shell.connect(NOWHERE)
-    with pytest.raises(TypeError, match=r"given: .*locks don't expire"):
-        client.lock("/a", 60)
+async def test_expiry_time_after_the_path_is_refused(shell: Shell) -> None:
+    with pytest.raises(TypeError, match="positional arguments"):
+        shell.connect(NOWHERE).lock("/a", 60)
 
 
-async def test_other_mistakes_keep_the_errors_of_python(shell: Shell) -> None:
-    client = shell.connect(NOWHERE)
-    with pytest.raises(TypeError, match=r"argument 'zzz'$"):
-        client.lock("/a", zzz=1)
-    with pytest.raises(TypeError, match=r"Lock.acquire\(\) got an unexpected keyword argument 'zzz'$"):
-        client.lock("/a").acquire(zzz=1)
-    with pytest.raises(TypeError, match=r"argument 'ttl'$"):
-        client.value("/a", ttl=1)
-    with pytest.raises(AttributeError, match=r"DistributedLock' object has no attribute 'zzz'$"):
-        _ = client.lock("/a").zzz
-
-
-@pytest.mark.parametrize("name", ["extend", "reacquire", "owned"])
-async def test_methods_of_other_libraries_get_advice_and_stay_missing(shell: Shell, name: str) -> None:
-    for make in MAKERS.values():
-        handle = make(shell.connect(NOWHERE))
-        with pytest.raises(AttributeError, match=rf"object has no attribute '{name}': .*is_held_locally\(\)"):
-            getattr(handle, name)
-        assert not hasattr(handle, name)
-        assert name not in dir(handle)
-        assert not callable(handle)
-
-
-async def test_grant_gives_advice_too(fake: FakeCluster, shell: Shell) -> None:
-    """In redis-py, `with lock as name` binds the lock itself."""
-    grant = await shell.go(shell.connect(fake.addresses).lock("/a").acquire)
-    for name, advice in {"extend": "no renewal", "owned": "is_held_locally", "release": "on the handle"}.items():
-        with pytest.raises(AttributeError, match=rf"Grant' object has no attribute '{name}': .*{advice}"):
-            getattr(grant, name)
-    await shell.close_all()
+async def test_handle_is_no_decorator(shell: Shell) -> None:
+    """`@lock` must fail at once, not replace the function."""
+    assert not any(callable(make(shell.connect(NOWHERE))) for make in MAKERS.values())
 
 
 @SYNC_ONLY
@@ -91,12 +54,6 @@ async def test_blocking_acquire_has_no_wrapper(shell: Shell) -> None:
     for make in HANDLES.values():
         handle = make(shell.connect(NOWHERE))
         assert (handle.acquire.__code__.co_name, handle.try_acquire.__code__.co_name) == ("acquire", "try_acquire")
-
-
-async def test_signatures_show_only_the_real_arguments(shell: Shell) -> None:
-    client = shell.connect(NOWHERE)
-    assert list(inspect.signature(client.read_write_lock).parameters) == ["path", "label"]
-    assert list(inspect.signature(client.read_write_lock("/a").read().acquire).parameters) == ["timeout", "blocking"]
 
 
 # --- the handle's timeout ---------------------------------------------------------------------------------------------------------
