@@ -15,7 +15,7 @@ def read_signature(function: Any) -> inspect.Signature:
     """
     try:
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    except Exception:  # An annotation can raise anything.  If the cause is another one, the next call raises it again.
+    except Exception:  # noqa: BLE001 -- an annotation can raise anything; the next call raises any other error again
         return inspect.signature(_without_annotations(function))
 
 
