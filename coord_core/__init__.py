@@ -33,12 +33,27 @@ class _AtExit:
         self._is_exiting = True  # a `multiprocessing` child drops the `atexit` functions without calling them
 
     def __del__(self) -> None:
-        bridge = sys.modules.get("coord_core.client.blocking.bridge") if self._is_exiting else None
-        if bridge is not None:
+        # If an `atexit` function is the first to import coord, Python drops this object without a call, and no other code runs.
+        is_exiting = self._is_exiting or sys._getframe().f_back is None
+        bridge = sys.modules.get("coord_core.client.blocking.bridge")
+        if is_exiting and bridge is not None:
             bridge.close_all()
 
 
 atexit.register(_AtExit())
+
+# With `-X lazy_imports=all`, the imports in coord's own modules stay eager.  The modules install hooks when they are imported, and
+# a deferred import could run in the garbage collector, in a signal handler, or on the client's thread while another one forks.
+# SQLAlchemy, which stores a node's data, does not work with lazy imports.
+if sys.version_info >= (3, 15) and sys.get_lazy_imports() == "all":
+    _programs_filter = sys.get_lazy_imports_filter()
+
+    def _may_be_lazy(importer: str | None, *imported: object) -> bool:
+        if importer is not None and importer.partition(".")[0] in (__name__, "sqlalchemy"):
+            return False
+        return _programs_filter is None or _programs_filter(importer, *imported)
+
+    sys.set_lazy_imports_filter(_may_be_lazy)
 
 
 if TYPE_CHECKING:
@@ -49,8 +64,9 @@ else:  # hidden from type checkers, which would otherwise accept any attribute n
     def __getattr__(name: str) -> object:
         # The import system also looks up submodules here, before it imports them.
         if name == "__all__" or not (name.startswith("_") or find_spec(f"{__name__}.{name}")):
-            names = vars(import_module("coord_core.exports"))
-            public = {each: names[each] for each in sorted(names) if not each.startswith("_")}
+            exports = import_module("coord_core.exports")
+            # `vars` would return placeholders for lazy imports, if the program has replaced the filter above.
+            public = {each: getattr(exports, each) for each in dir(exports) if not each.startswith("_")}
             # Keep the names that the program has replaced, for example with a mock.
             globals().update({**public, **globals()}, __all__=list(public))
             if name in globals():
