@@ -1,7 +1,6 @@
 """One singleton task, with duplicates and a kill, under each way to start Celery.  Ways that coord cannot protect are refused.
 
 `ways.py` is the app, `programs.py` has the programs with a worker inside, and `pools.py` the pool classes of users.
-`make test-lowest` runs this file with the oldest Celery.
 """
 
 import contextlib
