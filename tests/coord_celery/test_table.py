@@ -16,6 +16,10 @@ def test_markup_emoji_codes_and_control_characters_are_not_interpreted():
     assert table(("key",), [("[red]a[/b] :smile: \\[x] \n\t\x1b[2J",)])[1:] == [r"[red]a[/b] :smile: \[x] \n\t\x1b[2J"]
 
 
+def test_cells_that_look_like_numbers_stay_as_they_are():
+    assert table(("key",), [("007",), ("1e5",), ("1.50",)]) == ["KEY", "007", "1e5", "1.50"]
+
+
 def test_long_cell_is_neither_truncated_nor_wrapped(monkeypatch):
     monkeypatch.setenv("COLUMNS", "20")
     cell = "word " * 3_000 + "end"

@@ -2,17 +2,14 @@
 
 from collections.abc import Iterable, Sequence
 
-from coord_core.cli.output import console
-from coord_core.cli.output import table as rich_table
+from tabulate import tabulate
+
 from coord_core.text import escaped
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
-    """Return the lines of a table with a heading.  Cells are text: markup stays as it is, and control characters are escaped."""
-    from rich.text import Text
-
-    out = console(color=False)
-    headings = (column.upper().replace("_", " ") for column in columns)
-    with out.capture() as capture:
-        out.print(rich_table(out, headings, ([Text(escaped(cell)) for cell in row] for row in rows)))
-    return [line.rstrip() for line in capture.get().splitlines()]
+    """Return the lines of a table with a heading.  Control characters in cells are escaped."""
+    headings = [column.upper().replace("_", " ") for column in columns]
+    cells = [[escaped(cell) for cell in row] for row in rows]
+    text: str = tabulate([headings, *cells], tablefmt="plain", disable_numparse=True, preserve_whitespace=True)
+    return text.split("\n")
