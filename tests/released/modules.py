@@ -11,7 +11,7 @@ _PROVIDER = "coord_airflow"
 #: By package: modules that programs don't import and that no stored data names.  `name.*` stands for all modules below `name`.
 INTERNAL = {
     "coord_core": """
-        access access.* aliases cli cli.* client client.* config config.* console console.* embedded embedded.* exports fencing.*
+        access access.* cli cli.* client client.* config config.* console console.* embedded embedded.* exports fencing.*
         health health.* machine machine.* protocol protocol.* raft raft.* replica replica.* server server.* storage storage.*
         system system.* testing.proxies text types typos wire wire.*
     """,

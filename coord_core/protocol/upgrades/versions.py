@@ -107,10 +107,6 @@ class Table:
         sets = [values for path, values in self.values.items() if path.startswith(f"{kind.__name__}.")]
         return max((version for values in sets for version in values.values()), default=FIRST)
 
-    def has_record(self, version: int, kind: type) -> bool:
-        """Whether a version has a type of record."""
-        return self.records.get(kind.__name__, NEVER) <= version
-
     def has(self, version: int, record: str, field: str) -> bool:
         """Whether a version has a field of a record.  A later record always has its first fields."""
         return self._version_of_field(record, field) <= max(version, self.records.get(record, NEVER))

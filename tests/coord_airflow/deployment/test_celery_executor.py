@@ -1,4 +1,4 @@
-"""The demo and a section with the CeleryExecutor, Redis and PostgreSQL: `python3 -m scripts.versions airflow-celery`."""
+"""The demo and a section with the CeleryExecutor, Redis and PostgreSQL: `make test-airflow-celery`."""
 
 import json
 import subprocess

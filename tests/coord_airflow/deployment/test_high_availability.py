@@ -1,4 +1,4 @@
-"""Sections with two schedulers, two triggerers and the CeleryExecutor: `python3 -m scripts.versions airflow-celery`.
+"""Sections with two schedulers, two triggerers and the CeleryExecutor: `make test-airflow-celery`.
 
 A task works until the test opens its gate.  So the test decides which runs work and which wait at each fault, and a run that starts
 too early always overlaps with a holder.  No process is killed while Airflow starts a task.

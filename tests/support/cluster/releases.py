@@ -73,16 +73,6 @@ async def main():
 asyncio.run(main())
 """
 
-_PIDFDS = "coord_core/system/pidfds.py"
-#: Releases without that module refuse the prefork pool if Python was built without pidfds, as conda's is.  This adds the functions.
-_ADD_PIDFDS = f"""
-import os, runpy, signal
-
-today = runpy.run_path({str(ROOT / _PIDFDS)!r})
-os.pidfd_open = lambda pid, flags=0: today["_call"](today["_PIDFD_OPEN"], pid, flags)
-signal.pidfd_send_signal = lambda pidfd, signum: today["_call"](today["_PIDFD_SEND_SIGNAL"], pidfd, signum, 0, 0)
-"""
-
 
 @dataclass(frozen=True, slots=True)
 class Release:
@@ -121,8 +111,6 @@ def released(commit: str, to: Path, *folders: str) -> Release:
     ).stdout
     to.mkdir()
     subprocess.run(["tar", "-x", "-C", str(to)], input=archive, check=True)
-    if not hasattr(os, "pidfd_open") and not (to / _PIDFDS).exists():
-        (to / "sitecustomize.py").write_text(_ADD_PIDFDS)
     return Release(to)
 
 
