@@ -66,7 +66,7 @@ class ClaimListing:
 async def list_claims(client: Any, prefix: str = "", *, limit: int = 1_000, after: ListCursor | None = None) -> ClaimListing:
     """Return about `limit` claims whose names start with `prefix`.  `client`: an `AsyncClient`.  Raises `Unavailable`."""
     listing = await client.list_locks(CLAIMS + prefix, limit=limit, after=after, kinds=("value",))
-    start = client.full_path(CLAIMS + "x").removesuffix("x")
+    start = client.namespace + CLAIMS
     names = [row.path.removeprefix(start) for row in listing.rows]
     claims: list[Claim] = []
     for first in range(0, len(names), _CONCURRENT_READS_MAX):
@@ -79,7 +79,7 @@ async def list_claims(client: Any, prefix: str = "", *, limit: int = 1_000, afte
 async def later_intervals(client: Any, dag_id: str, due: float) -> list[Claim]:
     """Return the claims of a DAG's next scheduled intervals after `due` (Unix time).  Raises `Unavailable`."""
     prefix = f"{dag_id}/scheduled__"
-    last_path = client.full_path(CLAIMS + prefix + datetime.fromtimestamp(due, UTC).isoformat())
+    last_path = client.namespace + CLAIMS + prefix + datetime.fromtimestamp(due, UTC).isoformat()
     listing = await list_claims(client, prefix, limit=_LATER_MAX, after=ListCursor(BY_NAME, last_path))
     return [claim for claim in listing.rows if _INTERVAL.fullmatch(claim.name)]
 
