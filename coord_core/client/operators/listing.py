@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from coord_core.errors import OutcomeUnknown, RetryableError, Unconfirmed
+from coord_core.errors import InvalidRequest, OutcomeUnknown, RetryableError, Unconfirmed
 from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.locks import (
     BY_NAME,
@@ -50,6 +50,8 @@ class SessionListing:
 async def list_locks(
     driver: Driver, prefix: str, limit: int, after: ListCursor | None, kinds: Sequence[str], *, contended: bool
 ) -> LockListing:
+    if not isinstance(after, ListCursor | None):
+        raise InvalidRequest(f"after must be the `next` of an earlier listing, not {type(after).__name__}", field="after")
     rows: list[ListedLock] = []
     cursor: ListCursor | None = ListCursor(CONTENDED if contended else BY_NAME, "" if after is None else after.after)
     while cursor is not None and len(rows) < limit:
