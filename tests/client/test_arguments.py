@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import coord_core
-from coord_core import Client, errors
+from coord_core import Client, embedded, errors
 from coord_core.client import arguments
 from coord_core.protocol.administration import TransferLeadership
 from coord_core.testing.pytest_plugin import CoordNode
@@ -334,6 +334,7 @@ def node() -> Iterator[CoordNode]:
     node = CoordNode(f"coord+embedded://{directory}?ttl=5m&timeout=1m")
     yield node
     node.close()
+    embedded.stop(directory)  # a client that a test has dropped would keep it running
     shutil.rmtree(directory, ignore_errors=True)
 
 
