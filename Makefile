@@ -15,7 +15,8 @@ endif
 NEWEST_PYTHON := 3.15
 NEWEST_VENV   := build/python-$(NEWEST_PYTHON)
 # Longer tests of what differs between Pythons.
-PYTHON_TESTS  := tests/coord_celery/events/test_handlers.py::test_async_handlers_work_in_a_monkey_patched_process
+PYTHON_TESTS  := tests/client/test_lazy_imports.py \
+                 tests/coord_celery/events/test_handlers.py::test_async_handlers_work_in_a_monkey_patched_process
 
 # Airflow needs 150 packages, so it has an environment of its own: docs/adr/0019-airflow-environment.md.
 AIRFLOW_VENV  := .venv-airflow
