@@ -75,12 +75,13 @@ def make_base(podman: Podman, folder: Path) -> None:
     if podman("images", "--quiet", BASE):
         return
     system = folder / "system"
-    command = ["debootstrap", "--variant=minbase", "--include=ca-certificates", "stable", str(system)]
+    command = ["debootstrap", "--variant=minbase", "--include=ca-certificates,tzdata", "stable", str(system)]
     subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
     install_from_conda_forge(system / "opt/python", f"python={PYTHON}")
-    path = "ENV PATH=/usr/sbin:/usr/bin:/opt/python/bin"
+    # This Python would look for time zones in the folder into which it was installed.
+    variables = ["--change", "ENV PATH=/usr/sbin:/usr/bin:/opt/python/bin", "--change", "ENV PYTHONTZPATH=/usr/share/zoneinfo"]
     with subprocess.Popen(["tar", "-C", system, "-c", "."], stdout=subprocess.PIPE) as archive:
-        subprocess.run(["podman", "import", "--quiet", "--change", path, "-", BASE], stdin=archive.stdout, check=True)
+        subprocess.run(["podman", "import", "--quiet", *variables, "-", BASE], stdin=archive.stdout, check=True)
 
 
 def build(podman: Podman, folder: Path, base: str) -> None:
