@@ -23,7 +23,7 @@ def read_text(path: str | Path) -> str:
             # UTF-16 without a byte-order mark is valid UTF-8, and a node would accept its last line, a NUL, as a token.
             if "\0" not in text:
                 # A further byte-order mark starts a file that was appended, as in `cat new-token old-token`.
-                return re.sub("\n?\ufeff", "\n", text)
+                return text.replace("\n\ufeff", "\n")
     except OSError as error:
         raise Unreadable(why_unreadable(error)) from error
     except ValueError as error:  # the path contains a null byte

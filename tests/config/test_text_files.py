@@ -21,6 +21,7 @@ from coord_core.client.url import parse_url
 from coord_core.config import ServerConfig, file_errors, load_config
 from coord_core.config.access import read_access_file
 from coord_core.config.secret import new_secret
+from coord_core.config.text_files import read_text, without_comments
 from coord_core.errors import AuthenticationFailed, InvalidConfig
 from coord_core.server.auth.credentials import Credentials
 from tests.support.authority import Authority
@@ -34,7 +35,6 @@ SAVED: dict[str, Callable[[str], bytes]] = {
     "on Windows": lambda text: MARK + text.replace("\n", "\r\n").encode(),
     "on an old Mac": lambda text: text.replace("\n", "\r").encode(),
     "joined from two files": lambda text: b"\n".join(MARK + line for line in text.encode().split(b"\n")),
-    "joined without line ends": lambda text: b"".join(MARK + line for line in text.encode().split(b"\n")),
 }
 #: Encodings that must be refused.
 REFUSED: dict[str, Callable[[str], bytes]] = {
@@ -183,3 +183,9 @@ def test_bus_message_from_a_file_may_have_a_byte_order_mark_but_must_be_utf_8(mo
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO("[1]".encode("utf-16"))))
     with pytest.raises(click.UsageError, match="not UTF-8"):
         _read_stdin()
+
+
+def test_token_that_is_commented_out_before_its_byte_order_mark_stays_a_comment(tmp_path: Path):
+    """As after `sed -i '1s/^/# /'`."""
+    (tmp_path / "token").write_bytes(b"# " + MARK + b"revoked\nvalid\n")
+    assert without_comments(read_text(tmp_path / "token")) == "valid"
