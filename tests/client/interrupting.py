@@ -11,6 +11,9 @@ from typing import Any
 
 import pytest
 
+from coord_core.client.blocking import threads
+from coord_core.system.greenlets import new_held_lock
+
 
 class TimeLimitExceeded(Exception):
     """Raised by a signal handler, such as Celery's for its soft time limit."""
@@ -67,7 +70,7 @@ def interrupt_wait(client, call, turns):
     The loop then stands still until the client's next call waits, as if the caller were much faster than the loop.
     """
     thread = client._client._runner.thread()
-    loop, new_lock = thread._loop, thread._lock_factory
+    loop = thread._loop
     may_start, stands_still, may_continue = threading.Event(), threading.Event(), threading.Event()
 
     def stand_still(turns_left):
@@ -83,12 +86,24 @@ def interrupt_wait(client, call, turns):
         assert stands_still.wait(60)
         raise TimeLimitExceeded
 
-    def lock_of_next_call():
-        thread._lock_factory, lock = new_lock, new_lock()
-        return SimpleNamespace(acquire=lambda: (may_continue.set(), lock.acquire()), release=lock.release)
-
     loop.call_soon_threadsafe(may_start.wait, 60)
-    thread._lock_factory = lambda: SimpleNamespace(acquire=interrupt, release=lambda: None)
+    _give_next_call(thread, SimpleNamespace(acquire=interrupt, release=lambda: None))
     with pytest.raises(TimeLimitExceeded):
         call()
-    thread._lock_factory = lock_of_next_call
+    lock = new_held_lock()
+    _give_next_call(thread, SimpleNamespace(acquire=lambda: (may_continue.set(), lock.acquire()), release=lock.release))
+
+
+def _give_next_call(thread, lock):
+    """Let the next blocking call of this `LoopThread` wait on `lock`.  Other clients keep their own locks."""
+
+    def lock_for_one_call():
+        threads.new_held_lock = new_held_lock
+        return lock
+
+    def call(*arguments, **options):
+        del thread.call
+        threads.new_held_lock = lock_for_one_call
+        return thread.call(*arguments, **options)
+
+    thread.call = call
