@@ -321,7 +321,7 @@ def _check_versions(facts: Facts) -> Iterator[CheckResult]:
         by_release[status.version].append(status.node)
     told = "; ".join(f"{' and '.join(names)}: {release}" for release, names in by_release.items())
     if len(by_release) > 1:
-        to_do = "Finish the upgrade: until then, new features raise UnsupportedVersion"
+        to_do = "Finish the upgrade: until then, new features can raise UnsupportedVersion"
         yield Finding(f"the nodes run different releases ({told})", to_do, level=WARNING)
     here = f"coord {_installed_release()}, Python {platform.python_version()}, SQLite {sqlite3.sqlite_version}"
     yield Passed(f"this machine has {here}" + (f"; all nodes have {next(iter(by_release))}" if len(by_release) == 1 else ""))
