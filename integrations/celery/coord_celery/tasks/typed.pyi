@@ -19,6 +19,8 @@ class DeclaredTask[**P, R](Any):  # type: ignore[misc]
 
 # `Bind` is the value of the option `bind`; `bool` if it is only known at run time.
 class Decorator[Bind: (Literal[True], Literal[False], bool) = Literal[False]]:
+    # This makes `Bind` invariant, so that only one overload matches.
+    def _same(self, bind: Bind) -> Bind: ...
     @overload
     def __call__[**P, R](self: Decorator[Literal[True]], function: Callable[Concatenate[Any, P], R]) -> DeclaredTask[P, R]: ...
     @overload
