@@ -185,10 +185,12 @@ class Cluster:
         self.nodes: dict[NodeId, Node] = {}
         # Usually all nodes support the newest state machine version from the start.  In the other seeds, all or some of the nodes
         # are upgraded during the run.  A run with large clients always starts with the newest version, because before version 2,
-        # removing a client with many locks blocks the whole cluster.  So does a run with jobs, which need version 5.
+        # removing a client with many locks blocks the whole cluster.  So does a run with jobs or consumer groups, whose
+        # commands the first version lacks.
         releases = simulator.stream("releases")
         choice = releases.random()
-        is_new = choice < 0.7 or bool(mix.habits.large_clients or mix.habits.job_workers) or mix.shared or mix.addressed
+        needs_newest = mix.habits.large_clients or mix.habits.job_workers or mix.habits.consumers
+        is_new = choice < 0.7 or needs_newest or mix.shared or mix.addressed
         version = VERSION_MAX if is_new else VERSION_FIRST
         self._upgrade = RollingUpgrade(simulator, self, releases) if 0.7 <= choice < 0.95 and not mix.shared else None
         self._members = tuple(_make_member(number, version) for number in range(1, mix.nodes + 1))

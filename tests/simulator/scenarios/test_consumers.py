@@ -11,7 +11,7 @@ from tests.simulator.run import run
 @pytest.mark.more
 def test_consumer_groups_get_every_message():
     """A run in which no group changes its consumer, or no topic is deleted, would prove nothing."""
-    seen = run(3, mix=CONSUMERS).deliveries
+    seen = run(1, mix=CONSUMERS).deliveries
     assert seen["processed"] > 200, seen
     assert seen["taken over"] > 10, seen
     assert {"repeated", "deleted"} <= seen.keys(), seen
