@@ -111,8 +111,11 @@ def errors_of(depot):
     return {re.sub(r"\d+", "0", "".join(parts).replace(depot.name, "NAME")) for parts in errors}
 
 
-def wait_until_settled(depot):
-    """Wait until the worker has only the held task, and its pool has its size.  Otherwise answers would depend on timing."""
+def wait_until_settled(depot, added):
+    """Wait until the worker has only the held task, and its pool has its size.  Otherwise answers would depend on timing.
+
+    `added`: the processes that `pool_grow` has added.  The prefork pool starts them within 5 s, and keeps its `max-concurrency`.
+    """
     inspect = depot.app.control.inspect([depot.hostname], timeout=TIMEOUT_S)
 
     def is_idle():
@@ -124,7 +127,7 @@ def wait_until_settled(depot):
         pool = stats.get("pool", {})
         if "autoscaler" in stats or "processes" not in pool:
             return True
-        return len(pool["processes"]) == pool["max-concurrency"]
+        return len(pool["processes"]) == pool["max-concurrency"] + added
 
     until(is_idle, "the worker has finished the other tasks")
     until(has_its_size, "the pool has grown or shrunk")
@@ -148,13 +151,14 @@ def make_busy(depot):
 
 
 def compare_commands(depots):
-    found = []
+    found, added = [], 0
     for command in ["status", *remote_commands()]:
         for depot in depots:
-            wait_until_settled(depot)
+            wait_until_settled(depot, added)
         found += differences(command, *(ask(depot, command) for depot in depots))
+        added += {"control pool_grow": 1, "control pool_shrink": -1}.get(command, 0)
         for depot in depots:
-            wait_until_settled(depot)
+            wait_until_settled(depot, added)
         assert_tasks_run(depots, after=command)
 
     for depot in depots:
