@@ -40,6 +40,7 @@ What each version added:
     6   the jobs of a lock keep their order across queues, and a turn can claim its rates for longer (`scheduler`)
         a job whose turn comes too early for a rate can sleep, and ask again (`admission`)
         parked pieces can be read with their messages, and purged (`parking`)
+    7   a job that runs on after its session has ended takes its permits again, even above the limit (`retaking`)
 """
 
 from coord_core.errors import ReleaseTooOld
@@ -47,7 +48,7 @@ from coord_core.errors import ReleaseTooOld
 VERSION_FIRST = 1
 
 #: The newest version that this release knows.
-VERSION_MAX = 6
+VERSION_MAX = 7
 
 #: From this version on, one log entry changes at most ENTRY_WORK_MAX items.
 VERSION_SLICED = 2

@@ -252,6 +252,9 @@ Blocked sleep_ms
 Need ignores_group
 """
 
+_VERSION_7 = """
+"""
+
 INTRODUCED: Mapping[int, str] = {
     1: _VERSION_1,
     2: _VERSION_2,
@@ -259,4 +262,5 @@ INTRODUCED: Mapping[int, str] = {
     4: _VERSION_4,
     5: _VERSION_5,
     6: _VERSION_6,
+    7: _VERSION_7,
 }
