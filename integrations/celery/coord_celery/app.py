@@ -4,10 +4,12 @@ from celery import Celery
 
 from coord_celery import callbacks
 from coord_celery.adapter import signals
+from coord_celery.adapter.connecting import prepare_redis_connections
 from coord_celery.adapter.forking import renew_locks_after_forks
 from coord_celery.adapter.revoking import wrap_sent_commands
 from coord_celery.adapter.sending import wrap_send_task
 from coord_celery.bootsteps import CoordStep, CoordThreadsStep
+from coord_celery.connections import add_redis_timeouts
 from coord_celery.events.bootsteps import DispatcherStep, EventsStep, HandlersStep
 from coord_celery.link import AppLink
 from coord_celery.rabbitmq import DebounceWarningStep, SpareMailboxStep
@@ -38,6 +40,7 @@ def init_app(app: Celery) -> Celery:
         app.steps["consumer"].update((DebounceWarningStep, SpareMailboxStep))
         app.steps["consumer"].update((FullRedisStep, LeaseStep, RedisRestartStep, RenewerStep, SafeRedisStep))
         app.events.dispatcher_cls = "coord_celery.events.dispatcher:Dispatcher"
+        prepare_redis_connections(app, add_redis_timeouts)
         wrap_send_task(app, callbacks.send_task)
         wrap_sent_commands(app, record_sent)
         starter.register(app)

@@ -1,11 +1,13 @@
-"""Makes, opens and closes the plugin's own connections to the broker.
+"""Makes, opens and closes the plugin's own connections to the broker, and gives the app's connections to Redis timeouts.
 
 Rule: each one has timeouts.  By default, the libraries of Redis and RabbitMQ wait without limit for a broker that has gone silent.
 The app's `broker_transport_options` and `broker_connection_timeout` win.  Calls of the app, such as `delay`, use Celery's pool.
+
+The timeouts go into each connection and not into the settings, because programs replace `broker_transport_options` at any time.
 """
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -18,15 +20,29 @@ type Connection = Any
 #: How long the broker may take to accept a connection or data, or to respond, in seconds.
 TIMEOUT_S = 5.0
 
+#: The same for the app's connections to Redis.  It is longer, because Celery repeats a publish that times out, and the task can
+#: then run twice.
+APP_TIMEOUT_S = 10.0
+
+_REDIS_TIMEOUTS = ("socket_timeout", "socket_connect_timeout")
+
+
+def add_redis_timeouts(connection: Connection) -> None:
+    """Give one of the app's connections to Redis the timeouts that the app does not set."""
+    options = connection.transport_options
+    # When kombu closes a channel, it waits for the response to its last BRPOP, and only then gives its messages back.
+    blocked_s = options.get("polling_interval") or 0
+    connection.transport_options = options | _redis_timeouts(options, APP_TIMEOUT_S, blocked_s=blocked_s)
+
 
 def for_reading(app: Celery) -> Connection:
     """Return a connection to the broker from which workers consume.  It is not open yet."""
-    return _with_timeouts(app.connection_for_read(), TIMEOUT_S)
+    return _with_timeouts(app, app.connection_for_read(), TIMEOUT_S)
 
 
 def for_writing(app: Celery, timeout_s: float | None = None) -> Connection:
     """Return a connection to publish tasks.  It is not open yet.  RabbitMQ confirms each message, so that no task is lost."""
-    connection = _with_timeouts(app.connection_for_write(), timeout_s or TIMEOUT_S)
+    connection = _with_timeouts(app, app.connection_for_write(), timeout_s or TIMEOUT_S)
     if driver_of(connection) == "amqp":
         connection.transport_options["confirm_publish"] = True
     return connection
@@ -88,8 +104,11 @@ def to_same_redis(first: Connection) -> Iterator[Connection]:
 
     The app's timeouts do not apply, because a request that hangs for so long could outlast a lease.
     """
-    timeouts = {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": TIMEOUT_S}
-    connection = _with_timeouts(first.clone(transport_options=first.transport_options | timeouts), TIMEOUT_S)
+    options = first.transport_options | dict.fromkeys(_REDIS_TIMEOUTS, TIMEOUT_S)
+    options |= _redis_timeouts(options, TIMEOUT_S)
+    if sentinels := options.get("sentinel_kwargs"):
+        options["sentinel_kwargs"] = sentinels | {name: _at_most(TIMEOUT_S, sentinels.get(name)) for name in _REDIS_TIMEOUTS}
+    connection = first.clone(transport_options=options)
     try:
         connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
         yield connection
@@ -97,15 +116,12 @@ def to_same_redis(first: Connection) -> Iterator[Connection]:
         close(connection)
 
 
-def _with_timeouts(connection: Connection, timeout_s: float) -> Connection:
+def _with_timeouts(app: Celery, connection: Connection, timeout_s: float) -> Connection:
     """Add the timeouts that the app does not set.  Other transports get none: some refuse options that they do not know."""
     options: dict[str, Any] = dict(connection.transport_options)
     match driver_of(connection):
         case "redis":
-            options = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s} | options
-            if options.get("sentinel_kwargs") is not None:  # only without these, redis-py uses the same timeouts for sentinels
-                timeouts = {name: options[name] for name in ("socket_timeout", "socket_connect_timeout")}
-                options["sentinel_kwargs"] = {**timeouts, **options["sentinel_kwargs"]}
+            options |= _redis_timeouts(app.conf.broker_transport_options, timeout_s)
         case "amqp":
             options = {"read_timeout": timeout_s, "write_timeout": timeout_s} | options
         case "sqs":
@@ -115,3 +131,32 @@ def _with_timeouts(connection: Connection, timeout_s: float) -> Connection:
     if connection.connect_timeout is None:
         connection.connect_timeout = timeout_s
     return connection
+
+
+def _redis_timeouts(given: Mapping[str, Any], timeout_s: float, *, blocked_s: float = 0) -> dict[str, Any]:
+    """Return the transport options for the timeouts of Redis and its Sentinels.  `blocked_s`: how long a command may block."""
+    options = _socket_timeouts(given, timeout_s)
+    if "socket_timeout" not in given:
+        options["socket_timeout"] += blocked_s
+    if "master_name" not in given:
+        return options
+
+    sentinels = given.get("sentinel_kwargs")
+    if sentinels is None:  # as in redis-py
+        sentinels = {name: value for name, value in given.items() if name in ("socket_keepalive", "socket_keepalive_options")}
+    inherited = {name: given[name] for name in _REDIS_TIMEOUTS if name in given}
+    timeouts = _socket_timeouts({**inherited, **sentinels}, min(timeout_s, TIMEOUT_S))
+    # The next Sentinel is the retry.  Before 8.2, redis-py asks a silent one up to ten times more, which outlasts a lease.
+    options["sentinel_kwargs"] = {"retry": None, **sentinels, **timeouts}
+    return options
+
+
+def _socket_timeouts(given: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
+    """Return redis-py's two timeouts.  False becomes None, because for a socket it would mean "never wait"."""
+    response_s = given.get("socket_timeout", timeout_s)
+    connect_s = given.get("socket_connect_timeout", _at_most(timeout_s, response_s))
+    return {"socket_timeout": response_s or None, "socket_connect_timeout": connect_s or None}
+
+
+def _at_most(limit_s: float, timeout_s: float | None) -> float:
+    return min(limit_s, timeout_s or limit_s)

@@ -1,24 +1,33 @@
-"""The plugin's own connections to the broker have timeouts, and an unknown length is not 0."""
+"""The plugin's own connections to the broker, and the app's to Redis, have timeouts, and an unknown length is not 0."""
 
+import json
 import uuid
 from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
+import redis
 from amqp.exceptions import NotFound
 from celery import Celery
-from coord_celery import connections
+from coord_celery import connections, init_app
 from coord_celery.adapter.remote_control import ask_workers
 from coord_celery.reports.queue_lengths import QueueLengths
 from coord_celery.waiting.lost_turns import LostTurns
 from kombu.exceptions import OperationalError
+from kombu.transport import memory
 
 from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.relay import Relay
 
 
 def app_with(url, **options):
-    return Celery(broker=url, broker_transport_options=options, set_as_current=False)
+    app = init_app(Celery(broker=url, set_as_current=False))
+    app.conf.broker_transport_options = options
+    return app
+
+
+def timeouts_of(options):
+    return options["socket_timeout"], options["socket_connect_timeout"]
 
 
 @pytest.mark.parametrize(
@@ -37,9 +46,59 @@ def test_options_of_the_app_win_and_are_not_changed(monkeypatch, driver, given, 
     assert repr(app.conf.broker_transport_options) == before
 
 
-def test_sentinels_with_a_password_have_timeouts():
-    options = connections.for_writing(app_with("sentinel://", sentinel_kwargs={"password": "p"})).transport_options
-    assert options["sentinel_kwargs"] == {"password": "p", "socket_timeout": 5, "socket_connect_timeout": 5}
+@pytest.mark.parametrize(
+    ("given", "of_app", "of_plugin"),
+    [
+        ({}, (10, 10), (5, 5)),
+        ({"polling_interval": 30}, (40, 10), (5, 5)),
+        ({"socket_timeout": 60, "polling_interval": 30}, (60, 10), (60, 5)),
+        ({"socket_timeout": 2}, (2, 2), (2, 2)),
+        ({"socket_timeout": None}, (None, 10), (None, 5)),
+        ({"socket_timeout": False, "socket_connect_timeout": False}, (None, None), (None, None)),
+    ],
+)
+def test_connections_to_redis_have_timeouts(given, of_app, of_plugin):
+    app = app_with("redis://", **given)
+    for connection in app.connection_for_read(), app.connection_for_write(), app.pool.connection:
+        assert timeouts_of(connection.transport_options) == of_app
+    assert timeouts_of(connections.for_writing(app).transport_options) == of_plugin
+    assert app.conf.broker_transport_options == given
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({}, (5, 5)),
+        ({"sentinel_kwargs": {"password": "p"}}, (5, 5)),
+        ({"socket_timeout": 60}, (60, 5)),
+        ({"socket_timeout": 60, "sentinel_kwargs": {"socket_timeout": 1}}, (1, 1)),
+        ({"sentinel_kwargs": {"socket_timeout": False, "socket_connect_timeout": None}}, (None, None)),
+    ],
+)
+def test_sentinels_have_timeouts_and_no_retries(given, expected):
+    app = app_with("sentinel://", master_name="main", **given)
+    for connection in app.connection_for_read(), connections.for_writing(app):
+        options = json.loads(json.dumps(connection.transport_options))["sentinel_kwargs"]  # `inspect stats` sends them
+        assert timeouts_of(options) == expected
+        assert options.get("password") == given.get("sentinel_kwargs", {}).get("password")
+        assert redis.Redis(**options).connection_pool.make_connection().retry.get_retries() == 0
+
+
+class ForeignTransport(memory.Transport):
+    driver_type = "redis"
+
+
+@pytest.mark.parametrize("transport", ["memory", "amqp", ForeignTransport])
+def test_other_transports_of_the_app_get_no_options(transport):
+    assert app_with(None).connection_for_write(transport=transport).transport_options == {}
+
+
+def test_call_raises_if_redis_is_silent(broker_url, monkeypatch):
+    monkeypatch.setattr(connections, "APP_TIMEOUT_S", 0.05)
+    with closing(Relay(broker_url)) as relay:
+        relay.fault = "silent"
+        with pytest.raises(OperationalError, match="Timeout"):
+            app_with(relay.url).send_task("plain", retry=False)
 
 
 def test_reading_and_writing_have_their_own_urls():

@@ -248,18 +248,6 @@ def test_worker_does_not_start_if_it_cannot_have_a_lease(make_shop, broker, tran
     assert any(error in line for line in logged(shop, "ImproperlyConfigured"))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("transport", "warnings"), [({}, 1), ({"socket_connect_timeout": 60}, 1), ({"socket_timeout": 60}, 0)])
-def test_worker_without_a_timeout_warns_at_its_start(make_shop, broker, transport, warnings):
-    shop = make_shop(transport=transport)
-    shop.start_worker("-c", "1")
-    broker.stop()
-    broker.start()
-    send(shop, "late", "task")
-    wait_for(shop, "end", "task")
-    assert len(logged(shop, "socket_timeout and socket_connect_timeout")) == warnings
-
-
 @pytest.mark.more
 def test_discarded_messages_leave_the_lease(make_shop, broker):
     shop = make_shop(coord_safe_redis=True)

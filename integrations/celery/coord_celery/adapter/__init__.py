@@ -6,6 +6,7 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     releases.py          all internals that are used, the tested release, and the check at a worker's start
     signals.py           the signal handlers
     sending.py           the wrapper of `send_task`
+    connecting.py        the wrapper of the method that makes an app's connections
     tracer.py            the wrapper of the tracer, which handles one message in the process that runs its task
     request.py           the `Request` class, which stands for one message in a worker's main process
     pools.py, steps.py   the pools that the plugin knows, and the order of bootsteps

@@ -20,14 +20,6 @@ logger = logging.getLogger("coord.celery")
 _ATTEMPTS_MAX = 3
 
 
-def has_timeout(channel: Any) -> bool:
-    """Return whether the channel ever stops waiting for a Redis or a Sentinel that has gone silent."""
-    options = [channel.pool.connection_kwargs]
-    if getattr(channel, "sentinel_kwargs", None) is not None:
-        options.append(channel.sentinel_kwargs)
-    return all(each.get("socket_timeout") for each in options)
-
-
 def restore_only_when_open(channel: Any) -> None:
     """Let the channel give its messages back only if its connection was not closed before."""
     restore_unacked = channel.qos.restore_unacked

@@ -22,6 +22,7 @@ TESTED = "5.7"
 
 #: Every worker needs these.
 OF_WORKERS = (
+    "app:_connection",
     "app:_preconf",
     "app:_preconf_set_by_auto",
     "app:_tasks",

@@ -7,20 +7,14 @@ from celery import bootsteps
 
 from coord_celery import connections
 from coord_celery.adapter.pools import pool_of
-from coord_celery.adapter.redis_faults import has_timeout
 from coord_celery.adapter.redis_leases import LeaseStore
 from coord_celery.adapter.redis_unacked import keeps_unacknowledged
 from coord_celery.adapter.releases import OF_REDELIVERY, require
 from coord_celery.adapter.steps import TASKS_STEP, insert_first
 from coord_celery.redelivery.renewing import Renewer
-from coord_celery.setting_names import misconfigured, prefixed, real_name
+from coord_celery.setting_names import misconfigured, real_name
 
 logger = logging.getLogger("coord.celery")
-
-_NO_TIMEOUT = (
-    "this worker can hang on a dead connection to Redis, and %s would then keep its messages from other workers; "
-    "set socket_timeout and socket_connect_timeout to 10 in %s, and in its sentinel_kwargs if it has any"
-)
 
 
 class RenewerStep(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -61,7 +55,6 @@ class LeaseStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     label = "Coord lease"
     requires = (TASKS_STEP,)
-    _has_warned = False
 
     def start(self, consumer: Any) -> None:
         renewer = consumer.app.coord_renewer
@@ -70,10 +63,6 @@ class LeaseStep(bootsteps.StartStopStep):  # type: ignore[misc]
         channel = consumer.task_consumer.channel
         if not keeps_unacknowledged(channel):
             raise misconfigured("coord_redeliver_after does not work with ack_emulation=False; remove one", consumer.app.conf)
-        if not has_timeout(channel) and not self._has_warned:
-            self._has_warned = True
-            setting = real_name(consumer.app.conf, "coord_redeliver_after")
-            logger.warning(_NO_TIMEOUT, setting, prefixed(consumer.app.conf, "broker_transport_options"))
 
         with connections.to_same_redis(consumer.connection) as connection:
             thread_store = LeaseStore(connection.default_channel)
