@@ -186,7 +186,7 @@ def test_each_private_name_that_the_adapter_uses_is_checked():
     listed = {part for name in (*LISTED, *METHODS) for part in re.split(r"[.:]", name)}
     # Other tests of this file check the first three kinds, and the last is Python's.
     others = r"_orig_.*|_decorated|_restore_messages_tref|_replace"
-    unlisted = foreign_private_names(ADAPTER) - listed - {*redis_fetching._REQUIRED_ATTRIBUTES, *redis_fetching._REQUIRED_OF_POLLER}
+    unlisted = foreign_private_names(ADAPTER) - listed - {*redis_fetching.REQUIRED_ATTRIBUTES, *redis_fetching.REQUIRED_OF_POLLER}
     assert [name for name in unlisted if not re.fullmatch(others, name)] == []
 
 

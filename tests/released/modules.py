@@ -21,7 +21,8 @@ INTERNAL = {
         events.dispatcher events.event_types events.handlers events.logs events.observer events.recorder events.records
         events.settings link messages
         monitoring monitoring.* paths pool pool.* project publishing.* rabbitmq redelivery redelivery.* redis_restart reports
-        reports.* reservations reservations.* revoked running.* safe_redis setting_names settings signing stamps task_message
+        reports.* redis_support reservations reservations.* revoked running.* safe_redis setting_names settings signing stamps
+        task_message
         tasks.* throttled_log waiting.* worker.* workflows workflows.*
     """,
     "coord_airflow": """

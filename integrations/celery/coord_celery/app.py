@@ -15,6 +15,7 @@ from coord_celery.link import AppLink
 from coord_celery.rabbitmq import DebounceWarningStep, SpareMailboxStep
 from coord_celery.redelivery.bootsteps import LeaseStep, RenewerStep
 from coord_celery.redis_restart import RedisRestartStep
+from coord_celery.redis_support import RedisSupportStep
 from coord_celery.reports.activity import ActivityStep
 from coord_celery.revoked import record_sent
 from coord_celery.safe_redis import FullRedisStep, SafeRedisStep
@@ -38,7 +39,7 @@ def init_app(app: Celery) -> Celery:
         app.steps["worker"].update((CoordStep, CoordThreadsStep, EventsStep, HandlersStep))
         app.steps["consumer"].update((ActivityStep, DispatcherStep))
         app.steps["consumer"].update((DebounceWarningStep, SpareMailboxStep))
-        app.steps["consumer"].update((FullRedisStep, LeaseStep, RedisRestartStep, RenewerStep, SafeRedisStep))
+        app.steps["consumer"].update((FullRedisStep, LeaseStep, RedisRestartStep, RedisSupportStep, RenewerStep, SafeRedisStep))
         app.events.dispatcher_cls = "coord_celery.events.dispatcher:Dispatcher"
         prepare_redis_connections(app, add_redis_timeouts)
         wrap_send_task(app, callbacks.send_task)

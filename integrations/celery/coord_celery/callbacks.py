@@ -120,12 +120,14 @@ def prepare(
 
 def on_received(request: Any) -> bool:
     """Prepare a message that has just arrived for the pool.  Return whether it is that of a guarded task or of a step."""
+    is_guarded_or_step = False
     try:
-        return _prepare_request(request)
+        is_guarded_or_step = _prepare_request(request)
+        return is_guarded_or_step
     finally:
         # This comes after the time of receipt is set: `copies.py` must see each late renewal of the lease that has the message.
         if (renewer := getattr(request.app, "coord_renewer", None)) is not None:
-            renewer.on_received(request)
+            renewer.on_received(request, are_copies_dropped=is_guarded_or_step)
 
 
 def _prepare_request(request: Any) -> bool:

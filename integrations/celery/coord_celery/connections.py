@@ -98,24 +98,6 @@ def opened(connection: Connection) -> Iterator[Connection]:
     close(connection)
 
 
-@contextmanager
-def to_same_redis(first: Connection) -> Iterator[Connection]:
-    """Keep a second connection open in this context, to the same one of the broker's URLs.  Raises the errors of Redis.
-
-    The app's timeouts do not apply, because a request that hangs for so long could outlast a lease.
-    """
-    options = first.transport_options | dict.fromkeys(_REDIS_TIMEOUTS, TIMEOUT_S)
-    options |= _redis_timeouts(options, TIMEOUT_S)
-    if sentinels := options.get("sentinel_kwargs"):
-        options["sentinel_kwargs"] = sentinels | {name: _at_most(TIMEOUT_S, sentinels.get(name)) for name in _REDIS_TIMEOUTS}
-    connection = first.clone(transport_options=options)
-    try:
-        connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
-        yield connection
-    finally:
-        close(connection)
-
-
 def _with_timeouts(app: Celery, connection: Connection, timeout_s: float) -> Connection:
     """Add the timeouts that the app does not set.  Other transports get none: some refuse options that they do not know."""
     options: dict[str, Any] = dict(connection.transport_options)

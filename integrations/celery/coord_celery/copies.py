@@ -13,7 +13,7 @@ A message can have copies only if
 - workers have kept it for a good part of the visibility timeout (`HELD_PART`),
 - its worker has lost its connection to the broker since the message arrived,
 - RabbitMQ may have dropped that connection without the worker noticing (`may_have_lost_connection`),
-- with `coord_redeliver_after`, its worker has failed to renew since then, or has renewed half a period late, or is shutting down,
+- its worker has failed to renew its lease in Redis since then, or has renewed half a period late, or is shutting down,
 - it was parked, because it may be parked, or sent to the broker, twice (`parking.py`),
 - a worker has sent it back to the broker, because that worker may have died before it acknowledged the original,
 - a publisher has sent its task again, because the message may be lost (`sent_again.py`),

@@ -12,6 +12,7 @@ from typing import Any
 
 from celery import bootsteps
 
+from coord_celery.adapter.connecting import has_redis_transport
 from coord_celery.adapter.redis_faults import keep_usable_when_closed, restore_only_when_open, retry_on_new_connections
 from coord_celery.adapter.steps import TASKS_STEP
 
@@ -23,7 +24,7 @@ class RedisRestartStep(bootsteps.StartStopStep):  # type: ignore[misc]
     requires = (TASKS_STEP,)
 
     def start(self, consumer: Any) -> None:
-        if consumer.connection.transport.driver_type != "redis":
+        if not has_redis_transport(consumer.connection):
             return
         channel = consumer.task_consumer.channel
         restore_only_when_open(channel)

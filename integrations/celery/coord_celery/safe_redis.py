@@ -1,24 +1,19 @@
-"""The bootsteps of `coord_safe_redis`: a killed worker loses no message, and a full Redis ends no worker.
+"""The bootsteps that change how a worker takes messages from Redis.
 
-See `adapter/redis_fetching.py`.
+A full Redis ends no worker, and with `coord_safe_redis` a killed worker loses no message.  See `adapter/redis_fetching.py`.
 """
 
-import logging
 from contextlib import suppress
 from typing import Any
 
 from celery import bootsteps
-from celery.exceptions import ImproperlyConfigured
 
 from coord_celery import connections
-from coord_celery.adapter.redis_fetching import SafeFetcher
+from coord_celery.adapter.connecting import has_redis_transport
+from coord_celery.adapter.redis_fetching import Fetcher, Safety
 from coord_celery.adapter.redis_full import errors_of_full_redis, wait_while_full
-from coord_celery.adapter.redis_unacked import keeps_unacknowledged
-from coord_celery.adapter.steps import TASKS_STEP, insert_first
+from coord_celery.adapter.steps import insert_first
 from coord_celery.copies import HELD_PART
-from coord_celery.setting_names import misconfigured, real_name
-
-logger = logging.getLogger("coord.celery")
 
 
 class FullRedisStep(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -27,7 +22,7 @@ class FullRedisStep(bootsteps.StartStopStep):  # type: ignore[misc]
     label = "Coord full Redis"
 
     def include(self, consumer: Any) -> bool:
-        if not consumer.app.conf.get("coord_safe_redis") or connections.driver_of(consumer.conninfo) != "redis":
+        if not has_redis_transport(consumer.conninfo):
             return False
         insert_first(consumer, self)
         # If Redis refuses one of Celery's own commands, such as a reply to `inspect`, the worker reconnects instead of ending.
@@ -44,26 +39,25 @@ class SafeRedisStep(bootsteps.StartStopStep):  # type: ignore[misc]
     """Changes how the worker takes tasks, if the broker is Redis.  Runs again for each new connection."""
 
     label = "Coord safe Redis"
-    requires = (TASKS_STEP,)
-
-    def __init__(self, consumer: Any, **options: Any) -> None:
-        super().__init__(consumer, **options)
-        self.enabled = bool(consumer.app.conf.get("coord_safe_redis", False))
+    requires = ("coord_celery.redelivery.bootsteps:LeaseStep",)
 
     def start(self, consumer: Any) -> None:
-        if consumer.connection.transport.driver_type != "redis":
+        if not consumer.coord_redis.is_channel_known:
             return
         channel = consumer.task_consumer.channel
-        if not keeps_unacknowledged(channel):
-            logger.warning("%s has no effect with ack_emulation=False", real_name(consumer.app.conf, "coord_safe_redis"))
-            return
-
         renewer = consumer.app.coord_renewer
-        lease = None if renewer is None else renewer.lease
-        try:
-            SafeFetcher(channel, HELD_PART, lease).install(consumer.task_consumer.queues)
-        except ImproperlyConfigured as error:
-            raise misconfigured(str(error)) from None
+        if renewer is None:
+            Fetcher(channel, _safety(consumer), HELD_PART).install()
+        else:
+            Fetcher(channel, _safety(consumer), HELD_PART, renewer.lease, renewer.coverage).install()
 
     def stop(self, consumer: Any) -> None:
         """Does nothing: the channel ends with its connection."""
+
+
+def _safety(consumer: Any) -> Safety:
+    if not consumer.coord_redis.has_safe_fetching:
+        return Safety.NEVER
+    if consumer.app.coord_link.settings.safe_redis:
+        return Safety.ALWAYS
+    return Safety.UNLESS_SLOWER

@@ -52,6 +52,8 @@ SQS_VISIBILITY_TIMEOUT_S = 30.0
 
 #: The lowest `coord_redeliver_after`.  It leaves time to repeat a renewal that has timed out.
 REDELIVER_AFTER_S_MIN = 10
+#: By default it is the session's TTL, but at least this.
+REDELIVER_AFTER_S = 15.0
 
 #: All settings of the plugin.
 SETTINGS = (
@@ -107,8 +109,12 @@ class Settings:
     uses_rabbitmq: bool = field(default=False, compare=False)
     #: `coord_events_topic`; "" if events are not recorded.  `events/settings.py` validates it.
     events_topic: str = field(default="", compare=False)
-    #: `coord_redeliver_after`; None if it is off.
+    #: The period of the lease on a worker's messages in Redis; None if `coord_redeliver_after` turns it off.
     redeliver_after_s: float | None = field(default=None, compare=False)
+    #: Whether the app has set that period.  Only then does the lease cover plain tasks.
+    leases_plain_tasks: bool = field(default=False, compare=False)
+    #: `coord_safe_redis`; None by default.
+    safe_redis: bool | None = field(default=None, compare=False)
     #: Whether `coord_kill_programs` is on, and this system supports it.
     kills_programs: bool = field(default=False, compare=False)
 
@@ -142,7 +148,9 @@ class Settings:
             visibility_timeout_s=_visibility_timeout_s(app.conf),
             uses_rabbitmq=_uses_rabbitmq(app),
             events_topic=str(app.conf.get("coord_events_topic") or ""),
-            redeliver_after_s=_redeliver_after_s(app.conf),
+            redeliver_after_s=_redeliver_after_s(app.conf, ttl_s=ttl_ms / 1000),
+            leases_plain_tasks=bool(app.conf.get("coord_redeliver_after")),
+            safe_redis=_safe_redis(app.conf),
             kills_programs=_kills_programs(app.conf),
         )
 
@@ -246,18 +254,27 @@ def _lease_margin_s(conf: Any, *, ttl_s: float) -> float:
     return margin_s
 
 
-def _redeliver_after_s(conf: Any) -> float | None:
+def _redeliver_after_s(conf: Any, *, ttl_s: float) -> float | None:
     setting = conf.get("coord_redeliver_after")
-    if setting is None or setting is False:
+    if setting is False:
         return None
+    if setting is None or setting is True:
+        return max(ttl_s, REDELIVER_AFTER_S)
     period_s = _parse_seconds(conf, "coord_redeliver_after", setting)
     if period_s < REDELIVER_AFTER_S_MIN:
         raise misconfigured(
-            f"coord_redeliver_after ({period_s:g} s) must be at least {REDELIVER_AFTER_S_MIN} s, or None to turn it off;"
+            f"coord_redeliver_after ({period_s:g} s) must be at least {REDELIVER_AFTER_S_MIN} s, or False to turn it off;"
             " otherwise a short pause of a worker would make its tasks run twice",
             conf,
         )
     return period_s
+
+
+def _safe_redis(conf: Any) -> bool | None:
+    setting = conf.get("coord_safe_redis")
+    if setting not in (None, False, True):  # the text "False" must not turn it on
+        raise misconfigured(f"coord_safe_redis must be True or False, not {setting!r}", conf)
+    return None if setting is None else bool(setting)
 
 
 def _kills_programs(conf: Any) -> bool:

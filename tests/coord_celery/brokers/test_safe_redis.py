@@ -6,8 +6,7 @@ import kombu
 import pytest
 import redis
 from celery import Celery
-from celery.exceptions import ImproperlyConfigured
-from coord_celery.adapter.redis_fetching import SafeFetcher
+from coord_celery.adapter.redis_fetching import Fetcher, Safety
 from coord_celery.copies import HELD_PART
 
 from tests.support.waiting import until
@@ -37,7 +36,7 @@ def worker(app):
     with app.connection_for_read() as connection:
         received = []
         consumer = app.amqp.TaskConsumer(connection.default_channel, on_message=lambda message: received.append(message))
-        SafeFetcher(connection.default_channel, HELD_PART).install(consumer.queues)
+        Fetcher(connection.default_channel, Safety.ALWAYS, HELD_PART).install()
         consumer.consume()
         yield connection, received
 
@@ -70,7 +69,7 @@ def test_message_is_redelivered_if_its_worker_was_killed_before_reading_it(app, 
     sent = app.send_task("task")
     with app.connection_for_read() as killed:
         consumer = app.amqp.TaskConsumer(killed.default_channel)
-        SafeFetcher(killed.default_channel, HELD_PART).install(consumer.queues)
+        Fetcher(killed.default_channel, Safety.ALWAYS, HELD_PART).install()
         consumer.consume()
         killed.transport.cycle.on_poll_start()  # the worker requests a message
         until(lambda: not server.exists(app.conf.task_default_queue), "Redis has handed it out")
@@ -96,7 +95,7 @@ def test_worker_receives_tasks_after_mingle(app):
         until(lambda: [mingle()] and connection.default_channel._in_poll, "a BRPOP is left unanswered")
         received = []
         consumer = app.amqp.TaskConsumer(connection.default_channel, on_message=received.append)
-        SafeFetcher(connection.default_channel, HELD_PART).install(consumer.queues)
+        Fetcher(connection.default_channel, Safety.ALWAYS, HELD_PART).install()
         consumer.consume()
         assert receive((connection, received), 1) == [sent.id]
 
@@ -108,7 +107,7 @@ def test_polling_interval_adds_no_pause(app, monkeypatch):
     app.conf.broker_transport_options["polling_interval"] = 3600
     with app.connection_for_read() as connection:
         consumer = app.amqp.TaskConsumer(connection.default_channel, on_message=received.append)
-        SafeFetcher(connection.default_channel, HELD_PART).install(consumer.queues)
+        Fetcher(connection.default_channel, Safety.ALWAYS, HELD_PART).install()
         consumer.consume()
         connection.transport.cycle.on_poll_start()  # the worker requests a message
         assert connection.transport.cycle.poller.poll(60), "Redis responds that it has none"
@@ -128,12 +127,6 @@ def test_worker_does_not_wait_for_the_polling_interval_after_mingle(app, monkeyp
         app.control.inspect(timeout=0.1, connection=connection).ping()
         assert connection.default_channel._in_poll
         consumer = app.amqp.TaskConsumer(connection.default_channel, on_message=received.append)
-        SafeFetcher(connection.default_channel, HELD_PART).install(consumer.queues)
+        Fetcher(connection.default_channel, Safety.ALWAYS, HELD_PART).install()
         consumer.consume()
         assert receive((connection, received), 1) == [sent.id]
-
-
-def test_kombu_that_has_changed_is_refused_with_a_hint(app, monkeypatch):
-    monkeypatch.delattr("kombu.transport.redis.Channel._flush_brpop_reauth")
-    with app.connection_for_read() as connection, pytest.raises(ImproperlyConfigured, match=r"_flush_brpop_reauth; use kombu 5\.7"):
-        SafeFetcher(connection.default_channel, HELD_PART).install([])

@@ -1,4 +1,4 @@
-"""A Redis for each test, and a shop whose workers have `coord_redeliver_after` and the tasks of `tasks.py`."""
+"""A Redis for each test, and a shop whose workers have the tasks of `tasks.py`, and a short lease that covers plain tasks."""
 
 import json
 from collections import namedtuple
@@ -6,7 +6,7 @@ from collections import namedtuple
 import pytest
 from coord_celery.messages import MESSAGE_ID_HEADER
 
-from tests.coord_celery.conftest import close_shop, open_shop
+from tests.coord_celery.conftest import TTL, close_shop, open_shop
 from tests.support.redis_servers import RedisProcess
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ def broker(tmp_path):
 def make_shop(tmp_path, broker, redis_socket, cluster):
     shops = []
 
-    def make(*, visibility_s=3600, transport=(), cluster=cluster, url=broker.url, **settings):
+    def make(*, visibility_s=3600, transport=(), cluster=cluster, url=broker.url, ttl=TTL, **settings):
         sweeps = {"unacked_restore_interval": 1, "unacked_restore_throttle": 1, "unacked_mutex_expire": 2}
         settings = {
             "coord_redeliver_after": PERIOD_S,
@@ -48,7 +48,7 @@ def make_shop(tmp_path, broker, redis_socket, cluster):
             "worker_prefetch_multiplier": 10,
             **settings,
         }
-        shops.append(open_shop(tmp_path, url, redis_socket, cluster, SHOP_SETTINGS=json.dumps(settings)))
+        shops.append(open_shop(tmp_path, url, redis_socket, cluster, ttl=ttl, SHOP_SETTINGS=json.dumps(settings)))
         return shops[-1]
 
     yield make

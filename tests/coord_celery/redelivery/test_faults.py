@@ -21,9 +21,9 @@ def wait_refused(broker, count):
 
 @pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("pool", POOLS)
-@pytest.mark.parametrize("period_s", [PERIOD_S, None])
-def test_worker_acknowledges_requeues_and_waits_while_redis_is_full(make_shop, broker, pool, period_s):
-    shop = make_shop(coord_safe_redis=True, coord_redeliver_after=period_s, transport={"global_keyprefix": "shop:"})
+@pytest.mark.parametrize(("period_s", "is_safe"), [(None, None), (PERIOD_S, True), (False, None)])
+def test_worker_acknowledges_requeues_and_waits_while_redis_is_full(make_shop, broker, pool, period_s, is_safe):
+    shop = make_shop(coord_safe_redis=is_safe, coord_redeliver_after=period_s, transport={"global_keyprefix": "shop:"})
     shop.start_worker("-P", pool, "-c", "4")
     gate = shop.gate()
     tasks = ["requeued"] if pool == "solo" else ["requeued", "late", "singleton"]
@@ -47,8 +47,28 @@ def test_worker_acknowledges_requeues_and_waits_while_redis_is_full(make_shop, b
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
+@pytest.mark.parametrize("settings", [{"coord_safe_redis": False}, {"transport": {"polling_interval": 1}}], ids=["off", "polling"])
+def test_worker_without_safe_fetching_leaves_the_backlog_in_a_full_redis(make_shop, broker, pool, settings):
+    shop = make_shop(coord_redeliver_after=None, worker_prefetch_multiplier=1, **settings)
+    worker = shop.start_worker("-P", pool, "-c", "1")
+    gate = shop.gate()
+    for name in "abc":
+        send(shop, "late", name, gate)
+    wait_for(shop, "start", "a")
+    broker.make_full()
+    shop.open_gate(gate)
+    until(lambda: not broker.client.exists("unacked"), "the worker acknowledges")
+    wait_refused(broker, 4)
+    assert names(shop, "start") == ["a"]
+    broker.make_room()
+    broker.wait_empty()
+    assert (names(shop, "end"), worker.process.poll()) == (["a", "b", "c"], None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_worker_stops_starts_and_reconnects_while_redis_is_full(make_shop, broker, pool):
-    shop = make_shop(coord_safe_redis=True)
+    shop = make_shop()
     queue = shop.app.conf.task_default_queue
     old = shop.start_worker("-P", pool, "-c", "1")
     send(shop, "late", "countdown", countdown=3600)
@@ -78,7 +98,7 @@ def test_worker_stops_starts_and_reconnects_while_redis_is_full(make_shop, broke
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", POOLS)
 def test_worker_continues_if_a_full_redis_refuses_results_and_replies(make_shop, broker, pool):
-    shop = make_shop(coord_safe_redis=True, result_backend=broker.url)
+    shop = make_shop(result_backend=broker.url)
     worker = shop.start_worker("-P", pool, "-c", "2")
     Queue("replies", Exchange("replies"), "replies").declare(channel=shop.app.connection_for_write().default_channel)
     gate = shop.gate()
@@ -106,7 +126,7 @@ def test_worker_continues_if_a_full_redis_refuses_results_and_replies(make_shop,
 @pytest.mark.parametrize("has_settings", [False, True])
 def test_running_tasks_acknowledge_and_requeue_after_a_restart(make_shop, broker, pool, has_settings):
     shop = make_shop(
-        coord_redeliver_after=3600 if has_settings else None,
+        coord_redeliver_after=3600 if has_settings else False,
         coord_safe_redis=has_settings,
         task_default_exchange="media",
         task_default_exchange_type="topic",
@@ -133,7 +153,7 @@ def test_running_tasks_acknowledge_and_requeue_after_a_restart(make_shop, broker
 @pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_task_runs_again_if_a_full_redis_has_refused_its_retry_or_its_next_step(make_shop, broker, pool):
-    shop = make_shop(coord_safe_redis=True)
+    shop = make_shop()
     shop.start_worker("-P", pool, "-c", "5")
     gate = shop.gate()
     successors = start_tasks_that_publish(shop, gate)
@@ -149,7 +169,7 @@ def test_task_runs_again_if_a_full_redis_has_refused_its_retry_or_its_next_step(
 
 @pytest.mark.slow
 def test_task_stays_failed_if_another_redis_is_full(make_shop, broker):
-    shop = make_shop(coord_safe_redis=True)
+    shop = make_shop()
     shop.start_worker("-c", "1")
     send(shop, "blaming", "blaming")
     wait_for(shop, "end", "blaming")
@@ -159,7 +179,7 @@ def test_task_stays_failed_if_another_redis_is_full(make_shop, broker):
 
 @pytest.mark.slow
 def test_task_runs_again_if_it_could_not_publish_during_a_restart(make_shop, broker):
-    shop = make_shop(coord_redeliver_after=None)
+    shop = make_shop(coord_redeliver_after=False)
     shop.start_worker("-c", "5")
     gate = shop.gate()
     successors = start_tasks_that_publish(shop, gate)
@@ -174,7 +194,7 @@ def test_task_runs_again_if_it_could_not_publish_during_a_restart(make_shop, bro
 @pytest.mark.slow
 def test_task_runs_again_if_it_could_not_store_its_result_during_a_restart(make_shop, broker):
     no_retries = {"retry_policy": {"max_retries": 0}}
-    shop = make_shop(coord_redeliver_after=None, result_backend=broker.url, result_backend_transport_options=no_retries)
+    shop = make_shop(coord_redeliver_after=False, result_backend=broker.url, result_backend_transport_options=no_retries)
     shop.start_worker("-c", "3")
     gate = shop.gate()
     for task in ("late", "singleton"):
@@ -200,7 +220,7 @@ def start_tasks_that_publish(shop, gate):
 
 @pytest.mark.slow
 def test_guarded_tasks_run_once_if_kombu_restores_them_while_they_run(make_shop, broker):
-    shop = make_shop(coord_redeliver_after=None)
+    shop = make_shop(coord_redeliver_after=False)
     shop.start_worker("-c", "3")
     gate = shop.gate()
     for task in ("limited_late", "singleton"):

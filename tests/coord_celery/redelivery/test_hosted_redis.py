@@ -12,8 +12,8 @@ from coord_celery import connections
 from coord_celery.adapter import redis_fetching
 from coord_celery.adapter.pools import Pool
 from coord_celery.adapter.redis_faults import has_redis_failed_task
-from coord_celery.adapter.redis_fetching import SafeFetcher
-from coord_celery.adapter.redis_leases import LeaseStore
+from coord_celery.adapter.redis_fetching import Fetcher, Safety
+from coord_celery.adapter.redis_leases import Lease, LeaseStore
 from coord_celery.beat.broker import BrokerConnection, PublishOutcome
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.copies import FORMER_HEADER, HELD_PART, acknowledge_former
@@ -86,7 +86,7 @@ def full_worker(channel, monkeypatch):
     """Return the messages of a worker that has taken one, and has been too busy for the next one for a long time."""
     clock, messages = SimpleNamespace(now_s=0.0), []
     monkeypatch.setattr(redis_fetching, "monotonic", lambda: clock.now_s)
-    SafeFetcher(channel, HELD_PART).install([Queue("q")])
+    Fetcher(channel, Safety.ALWAYS, HELD_PART).install()
     Consumer(channel, [Queue("q")], on_message=messages.append).consume()
     channel.connection.client.drain_events(timeout=60)
     clock.now_s += 600
@@ -138,7 +138,7 @@ def test_worker_that_was_busy_during_a_failover_still_gets_readonly(hosted, chan
     ],
 )
 def test_running_task_is_not_restored_after_the_idle_connections_of_a_full_worker_were_dropped(make_shop, hosted, pool, fault):
-    shop = make_shop(url=hosted.url, coord_safe_redis=True, worker_prefetch_multiplier=1, transport={"socket_timeout": 10})
+    shop = make_shop(url=hosted.url, worker_prefetch_multiplier=1, transport={"socket_timeout": 10})
     shop.start_worker("-P", pool, "-c", "2")
     gates = {name: shop.gate() for name in ("long", "short")}
     for name, gate in gates.items():
@@ -163,11 +163,11 @@ def test_running_task_is_not_restored_after_the_idle_connections_of_a_full_worke
 
 
 @pytest.mark.parametrize("fault", ["closed", "failover"])
-@pytest.mark.parametrize("is_safe", [False, True])
+@pytest.mark.parametrize("is_known", [False, True])
 @pytest.mark.parametrize(("action", "queued"), [("ack", 1), ("requeue", 2)])
-def test_acknowledgement_and_requeue_are_repeated_on_a_new_connection(hosted, channel, fault, is_safe, action, queued):
-    if is_safe:
-        SafeFetcher(channel, HELD_PART).install([])
+def test_acknowledgement_and_requeue_are_repeated_on_a_new_connection(hosted, channel, fault, is_known, action, queued):
+    if is_known:
+        Fetcher(channel, Safety.ALWAYS, HELD_PART).install()
     message = channel.basic_get("q")
     hosted.break_connections(fault)
     getattr(message, action)()
@@ -203,10 +203,8 @@ def test_task_whose_result_the_former_primary_refuses_is_requeued(hosted, channe
 @pytest.mark.parametrize("fault", ["closed", "failover"])
 def test_renewer_connects_again_after_an_error(hosted, channel, monkeypatch, fault):
     monkeypatch.setattr(renewing, "INTERVAL_S", 0.02)
-    renewer = renewing.Renewer("worker", 3600, Renewals(), Pool.PROCESSES)
-    with connections.to_same_redis(channel.connection.client) as connection:
-        thread_store = LeaseStore(connection.default_channel)
-    renewer.on_connected(LeaseStore(channel), thread_store)
+    renewer = renewing.Renewer(Lease.new("worker", 3600), Renewals(), Pool.PROCESSES)
+    renewer.on_connected(LeaseStore(channel), LeaseStore(channel, own_timeout_s=60))
 
     def wait_for_renewal():
         before = hosted.client.zscore("unacked.coord.leases", str(renewer.lease))
@@ -214,7 +212,7 @@ def test_renewer_connects_again_after_an_error(hosted, channel, monkeypatch, fau
         return before
 
     try:
-        renewer.on_received(Mock(message=channel.basic_get("q"), request_dict={}))
+        renewer.on_received(Mock(message=channel.basic_get("q"), request_dict={}), are_copies_dropped=True)
         first = wait_for_renewal()
         hosted.break_connections(fault)
         assert wait_for_renewal() > first

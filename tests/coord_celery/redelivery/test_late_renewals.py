@@ -22,7 +22,6 @@ KINDS = {
 
 @pytest.fixture
 def renewals(app):
-    app.conf.coord_redeliver_after = 60
     renewals = app.coord_link.renewals()
     renewals.record(late_at=time.time() + 3600)
     return renewals
@@ -43,13 +42,27 @@ def publish(request, app, renewals, ran):
     return publish
 
 
-@pytest.mark.parametrize(("value", "period_s"), [(None, None), (False, None), (10, 10), ("1m", 60), (timedelta(hours=1), 3600)])
+@pytest.mark.parametrize(("value", "period_s"), [(False, None), (10, 10), ("1m", 60), (timedelta(hours=1), 3600)])
 def test_setting_is_a_duration(app, value, period_s):
     app.conf.coord_redeliver_after = value
     assert Settings.read(app).redeliver_after_s == period_s
 
 
-@pytest.mark.parametrize("value", [0, 9.9, -60, True, "soon", float("inf"), [60]])
+@pytest.mark.parametrize(("ttl", "period_s"), [(3, 15), (15, 15), (70, 70)])
+@pytest.mark.parametrize("value", [None, True])
+def test_default_period_is_the_ttl_but_at_least_15_s(app, value, ttl, period_s):
+    app.conf.update(coord_redeliver_after=value, coord_session_ttl=ttl)
+    settings = Settings.read(app)
+    assert (settings.redeliver_after_s, settings.leases_plain_tasks) == (period_s, value is True)
+
+
+def test_text_does_not_turn_safe_fetching_on(app):
+    app.conf.coord_safe_redis = "False"
+    with pytest.raises(ImproperlyConfigured, match="coord_safe_redis must be True or False"):
+        Settings.read(app)
+
+
+@pytest.mark.parametrize("value", [0, 9.9, -60, "soon", float("inf"), [60]])
 def test_invalid_setting_is_refused(app, value):
     app.conf.coord_redeliver_after = value
     with pytest.raises(ImproperlyConfigured, match="coord_redeliver_after"):

@@ -8,10 +8,10 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
-from coord_celery import connections
 from coord_celery.adapter import redis_leases
 from coord_celery.adapter.pools import Pool
-from coord_celery.adapter.redis_leases import Lease, LeaseStore
+from coord_celery.adapter.redis_leases import Lease, LeaseStore, app_id
+from coord_celery.adapter.redis_unacked import separate_client
 from coord_celery.pool.shared_state import Renewals
 from coord_celery.redelivery import renewing
 from coord_celery.redelivery.restoring import Restorer
@@ -56,8 +56,8 @@ def prefix():
 
 @pytest.fixture
 def new_worker(redis_socket, prefix):
-    def new(period_s=10, visibility_s=VISIBILITY_S):
-        options = {"global_keyprefix": prefix, "visibility_timeout": visibility_s}
+    def new(period_s=10, visibility_s=VISIBILITY_S, **options):
+        options |= {"global_keyprefix": prefix, "visibility_timeout": visibility_s}
         connection = stack.enter_context(Connection(f"redis+socket://{redis_socket}", transport_options=options))
         return Worker(connection.default_channel, period_s)
 
@@ -208,9 +208,28 @@ def test_restorer_that_redis_refuses_gives_way(new_worker, queued, redis_client,
 
 @pytest.mark.parametrize("timeout_s", [None, 120])
 def test_renewals_time_out_whatever_the_app_sets(redis_socket, timeout_s):
-    first = Connection(f"redis+socket://{redis_socket}", transport_options={"socket_timeout": timeout_s})
-    with connections.to_same_redis(first) as second:
-        assert second.default_channel.pool.connection_kwargs["socket_timeout"] == connections.TIMEOUT_S
+    with Connection(f"redis+socket://{redis_socket}", transport_options={"socket_timeout": timeout_s}) as connection:
+        assert separate_client(connection.default_channel, 5).get_connection_kwargs()["socket_timeout"] == 5
+        assert connection.default_channel.pool.connection_kwargs["socket_timeout"] == timeout_s
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "is_own"),
+    [("shop", {}, True), ("blog", {}, False), ("shop", {"sep": ":"}, False), ("shop", {"priority_steps": [0, 1, 2]}, False)],
+)
+def test_worker_finds_only_the_expired_leases_of_its_own_app(new_worker, redis_client, prefix, name, options, is_own):
+    dead = Lease.new("dead", 10, app_id("shop", new_worker().channel)).successor()
+    redis_client.zadd(f"{prefix}unacked.coord.leases", {str(dead): 1})
+    worker = new_worker(**options)
+    _, expired = worker.store.renew(Lease.new("alive", 10, app_id(name, worker.channel)))
+    assert expired == [dead] * is_own
+
+
+def test_expired_leases_of_other_apps_do_not_hide_one_of_the_previous_release(new_worker, redis_client, prefix):
+    previous = Lease("0123456789abcdef", 10, "dead-1")
+    others = {str(Lease.new("dead", 10, "a")): 1 for _ in range(200)}
+    redis_client.zadd(f"{prefix}unacked.coord.leases", others | {str(previous): 2})
+    assert new_worker().store.renew(Lease.new("alive", 10, "b"))[1] == [previous]
 
 
 def test_visibility_timeout_restarts_only_for_messages_that_celery_holds(new_worker, redis_client, prefix):
@@ -227,11 +246,11 @@ def test_visibility_timeout_restarts_only_for_messages_that_celery_holds(new_wor
         for start, is_acknowledged in ((None, False), (1, True), (1, False))
     ]
     before = {request: score(request) for request in requests}
-    renewer = renewing.Renewer("worker", 3600, Renewals(), Pool.PROCESSES)
+    renewer = renewing.Renewer(Lease.new("worker", 3600), Renewals(), Pool.PROCESSES)
     renewer.on_connected(worker.store, new_worker(visibility_s=0.1).store)
     try:
         for request in reversed(requests):
-            renewer.on_received(request)
+            renewer.on_received(request, are_copies_dropped=True)
         until(lambda: score(waiting) > before[waiting] and score(acknowledging) > before[acknowledging])
         assert score(dropped) == before[dropped]
         for request in requests:

@@ -22,7 +22,7 @@ def run_records(shop):
 
 @pytest.mark.more
 def test_messages_of_a_worker_that_is_killed_in_a_deploy_come_back_in_order(make_shop, broker):
-    shop = make_shop(transport={"global_keyprefix": "shop:"}, coord_safe_redis=True)
+    shop = make_shop(transport={"global_keyprefix": "shop:"})
     old = shop.start_worker("-c", "2")
     gate = shop.gate()
     send(shop, "early", "lost", gate)
@@ -195,7 +195,7 @@ def test_task_that_kills_its_workers_comes_back_three_times_although_it_waits_fo
 
 @pytest.mark.search
 def test_each_call_ends_and_only_those_of_killed_workers_run_again(make_shop, broker):
-    shop = make_shop(coord_safe_redis=True, worker_prefetch_multiplier=4)
+    shop = make_shop(worker_prefetch_multiplier=4)
     calls = [str(number) for number in range(2000)]
     for name in calls:
         send(shop, "late", name, None, 0.1, task_id=name)
@@ -224,12 +224,12 @@ def test_each_call_ends_and_only_those_of_killed_workers_run_again(make_shop, br
 
 
 @pytest.mark.slow
-def test_worker_without_the_setting_sends_no_script_for_its_messages(make_shop, broker):
-    shop = make_shop(coord_redeliver_after=None)
+def test_worker_with_both_settings_off_sends_no_script_for_its_messages(make_shop, broker):
+    shop = make_shop(coord_redeliver_after=False, coord_safe_redis=False)
     shop.start_worker("-c", "1")
-    send(shop, "late", "task")
+    send(shop, "singleton", "task")
     wait_for(shop, "end", "task")
-    assert "cmdstat_zscore" not in broker.client.info("commandstats")
+    assert not {"cmdstat_zscore", "cmdstat_eval"} & broker.client.info("commandstats").keys()
 
 
 @pytest.mark.slow
@@ -240,7 +240,7 @@ def test_other_broker_logs_one_line(make_shop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("transport", "error"), [({}, "may run its scripts"), ({"ack_emulation": False}, "ack_emulation")])
+@pytest.mark.parametrize(("transport", "error"), [({}, "Redis refuses"), ({"ack_emulation": False}, "ack_emulation")])
 def test_worker_does_not_start_if_it_cannot_have_a_lease(make_shop, broker, transport, error):
     broker.client.execute_command("ACL", "SETUSER", "default", "-time")
     shop = make_shop(transport=transport, worker_enable_remote_control=False)  # kombu needs TIME for it, and could fail first
@@ -250,7 +250,7 @@ def test_worker_does_not_start_if_it_cannot_have_a_lease(make_shop, broker, tran
 
 @pytest.mark.more
 def test_discarded_messages_leave_the_lease(make_shop, broker):
-    shop = make_shop(coord_safe_redis=True)
+    shop = make_shop()
     shop.start_worker("-c", "1")
     shop.app.control.revoke("revoked", reply=True, limit=1, timeout=60)
     send(shop, "late", "revoked", task_id="revoked")
@@ -269,7 +269,7 @@ def test_discarded_messages_leave_the_lease(make_shop, broker):
 @pytest.mark.slow
 @pytest.mark.parametrize("survivor", ["old", "new"])
 def test_workers_of_two_releases_restore_each_others_messages(make_shop, broker, tmp_path, survivor):
-    shop = make_shop(coord_safe_redis=True, worker_prefetch_multiplier=3)
+    shop = make_shop(worker_prefetch_multiplier=3)
     old = released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old", "integrations/celery")
     environments = {"old": environment_of(shop, old.path), "new": shop.environment}
     gate = shop.gate()

@@ -16,12 +16,12 @@ def prepare_redis_connections(app: Celery, prepare: Callable[[Any], None]) -> No
 
 def _new_connection(app: Celery, prepare: Callable[[Any], None], *args: Any, **options: Any) -> Any:
     connection = method_of_class(app, "_connection")(*args, **options)
-    if _has_redis_transport(connection):
+    if has_redis_transport(connection):
         prepare(connection)
     return connection
 
 
-def _has_redis_transport(connection: Any) -> bool:
+def has_redis_transport(connection: Any) -> bool:
     try:
         transport = connection.get_transport_cls()
     except ImportError, KeyError:  # kombu raises it again when the connection is used

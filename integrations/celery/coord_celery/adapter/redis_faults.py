@@ -24,9 +24,10 @@ def restore_only_when_open(channel: Any) -> None:
     """Let the channel give its messages back only if its connection was not closed before."""
     restore_unacked = channel.qos.restore_unacked
 
-    def restore(client: Any = None) -> None:
-        if channel.connection.client is not None:
-            restore_unacked(client)
+    def restore(*args: Any, **options: Any) -> Any:
+        if channel.connection.client is None:
+            return None
+        return restore_unacked(*args, **options)  # with `ack_emulation=False`, it has no arguments, and returns its errors
 
     channel.qos.restore_unacked = restore
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from celery.worker.state import maybe_shutdown
 
-from coord_celery.adapter.redis_unacked import key_prefix
+from coord_celery.adapter.redis_unacked import keys_of_tables, unprefixed_client
 
 logger = logging.getLogger("coord.celery")
 
@@ -23,8 +23,8 @@ _QUIET_S = 60.0
 _RECENT_S = 10.0
 _POLL_INTERVAL_S = 0.25
 
-#: Tests whether Redis has room, and supports scripts and LMOVE.  It changes nothing.  KEYS: a list.
-PROBE_SCRIPT = "redis.call('LMOVE', KEYS[1], KEYS[1], 'RIGHT', 'RIGHT')"
+#: A statement for a script with the key `index`.  It changes nothing, but a full Redis then runs the rest of the script.
+IGNORE_FULL = "redis.call('ZREM', index, '')"
 
 #: The texts of Redis, and of Google's Memorystore when its machine is short of memory.
 _REFUSALS = ("command not allowed when used memory", "command not allowed under OOM prevention")
@@ -83,12 +83,13 @@ def wait_while_full(channel: Any) -> None:
 def refuses_writes(channel: Any) -> bool:
     """Return whether Redis is full now.  Raises the errors of the connection."""
     try:
-        with channel.conn_or_acquire() as client:
-            client.execute_command("EVAL", PROBE_SCRIPT, 1, unused_key(channel))
+        unprefixed_client(channel).execute_command(*probe_command(channel))
     except channel.ResponseError as error:
         return is_full(error)
     return False
 
 
-def unused_key(channel: Any) -> str:
-    return f"{key_prefix(channel)}{channel.unacked_key}.coord.unused"
+def probe_command(channel: Any) -> list[Any]:
+    """Return a command that changes nothing, and that a full Redis refuses.  Kombu uses the same command and key."""
+    _, index = keys_of_tables(channel)
+    return ["ZADD", index, "XX", 0, ""]

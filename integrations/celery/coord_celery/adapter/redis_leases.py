@@ -1,4 +1,4 @@
-"""Stores in Redis which worker has which of kombu's unacknowledged messages (`coord_redeliver_after`).
+"""Stores in Redis which worker has which of kombu's unacknowledged messages.
 
 Kombu keeps these messages by their delivery tags, in the hash `unacked`.  The sorted set `unacked_index` has the time of each
 delivery as its score, and the visibility timeout counts from that time.  This module adds a *lease* for each worker:
@@ -11,9 +11,13 @@ delivery as its score, and the visibility timeout counts from that time.  This m
 Rule: a message belongs to a lease only while both have the same score.  Kombu deletes the score when it acknowledges or restores a
 message, and writes a new one for each delivery, also in a worker without the plugin.  So an outdated tag in a lease does no harm.
 
+Apps that share these tables may name the lists of their queues differently.  So the id of a lease starts with that of its app, and
+only the app's own workers restore it.
+
 The keys of a lease are deleted with its last tag.  They have no expiry, because Redis may evict keys that have one.
 """
 
+import hashlib
 import itertools
 import json
 import os
@@ -22,7 +26,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
-from coord_celery.adapter.redis_unacked import key_prefix, keys_of_queues, keys_of_tables, mark_redelivered, unprefixed_client
+from coord_celery.adapter.redis_full import IGNORE_FULL
+from coord_celery.adapter.redis_unacked import (
+    key_prefix,
+    keys_of_lists,
+    keys_of_queues,
+    keys_of_tables,
+    mark_redelivered,
+    separate_client,
+    unprefixed_client,
+)
 
 #: A script handles at most this many messages.  A batch also ends with the message that brings it to this many bytes.
 BATCH_MESSAGES_MAX = 1_000
@@ -40,8 +53,11 @@ PRELUDE = """
 local unacked, index, leases, order, scores, restorer = unpack(KEYS, 1, 6)
 local lease, period = ARGV[1], tonumber(ARGV[2])
 local first_key, first_argument = 7, 3
-local time = redis.call('TIME')
-local now = time[1] + time[2] / 1e6
+
+local function clock()
+  local time = redis.call('TIME')
+  return time[1] + time[2] / 1e6
+end
 
 local function belongs(tag, its_scores)
   local score = redis.call('ZSCORE', index, tag)
@@ -54,7 +70,9 @@ local function remove(tag)
 end
 
 local function renew()
+  local now = clock()
   redis.call('ZADD', leases, now + period, lease)
+  return now
 end
 
 local function add(tag, place)
@@ -82,13 +100,35 @@ end
 _ADD = "add(ARGV[3], ARGV[4])"
 
 # It also writes if the lease is empty.  So an idle worker notices a full or read-only Redis, in which the others cannot renew.
+# The id of a lease that release 0.9 has stored names no app.  That release requires tables of its own for each app.
 _RENEW = """
+local now = renew()
+delete_if_empty()
+local own_app, expired = string.match(lease, '^(%x*)%-'), {}
+for _, name in ipairs(redis.call('ZRANGEBYSCORE', leases, '-inf', now)) do
+  local app = string.match(name, '^(%x*)%-') or own_app
+  if app == own_app and #expired < tonumber(ARGV[3]) then table.insert(expired, name) end
+end
+return {tostring(now), expired}
+"""
+
+#: Has the keys of all scripts, and those of their commands that kombu does not need.  It leaves nothing behind.
+_TRY = f"""
+{IGNORE_FULL}
+delete_if_empty()
+redis.call('ZSCORE', index, '')
+redis.call('HGET', scores, '')
+redis.call('HEXISTS', unacked, '')
+redis.call('ZRANGE', order, 0, 0)
+redis.call('ZRANGEBYSCORE', leases, 0, 0)
+redis.call('GET', restorer)
+redis.call('SET', restorer, '', 'XX')
 renew()
 delete_if_empty()
-return {tostring(now), redis.call('ZRANGEBYSCORE', leases, '-inf', now, 'LIMIT', 0, ARGV[3])}
 """
 
 _REFRESH = """
+local now = clock()
 for _, tag in ipairs(cjson.decode(ARGV[3])) do
   if belongs(tag, scores) then
     local score = math.max(now, redis.call('ZSCORE', index, tag))
@@ -180,8 +220,14 @@ class Lease:
     worker: str
 
     @classmethod
-    def new(cls, worker: str, period_s: float) -> Self:
-        return cls(os.urandom(8).hex(), period_s, worker)
+    def new(cls, worker: str, period_s: float, app: str = "") -> Self:
+        """`app`: from `app_id`."""
+        return cls(f"{app}-{os.urandom(8).hex()}", period_s, worker)
+
+    def successor(self) -> Self:
+        """Return a new lease of the same worker."""
+        app, _, _ = self.id.partition("-")
+        return self.new(self.worker, self.period_s, app)
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -190,6 +236,14 @@ class Lease:
 
     def __str__(self) -> str:
         return f"{self.id} {float(self.period_s)} {self.worker}"
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """Selects the messages that a script adds to a lease: those of these tasks, and those with this stamp."""
+
+    tasks: tuple[str, ...]
+    stamp: str
 
 
 @dataclass(slots=True)
@@ -214,18 +268,23 @@ class LeaseStore:
     system can use them under gevent and eventlet.
     """
 
-    def __init__(self, channel: Any) -> None:
+    def __init__(self, channel: Any, *, own_timeout_s: float | None = None) -> None:
+        """With `own_timeout_s`, the store has a connection of its own.  Otherwise it uses those of the channel."""
         self.visibility_timeout_s = float(channel.visibility_timeout)
         #: The error for a command that Redis has received and refused.
         self.ResponseError: type[Exception] = channel.ResponseError
         self._channel = channel
         self._prefix = key_prefix(channel)
-        self._client = unprefixed_client(channel)
-        sources = _ADD, _RENEW, _REFRESH, _PRUNE, _MOVE, _READ, _RESTORE
+        self._client = unprefixed_client(channel) if own_timeout_s is None else separate_client(channel, own_timeout_s)
+        sources = _ADD, _RENEW, _REFRESH, _PRUNE, _MOVE, _READ, _RESTORE, _TRY
         self._scripts = {source: self._client.register_script(PRELUDE + source) for source in sources}
 
     def disconnect(self) -> None:
         self._client.connection_pool.disconnect()
+
+    def try_commands(self, queues: Sequence[str]) -> None:
+        """Raise `ResponseError` if Redis refuses a command or a key that a lease on messages of these queues needs."""
+        self._run(_TRY, Lease.new("", 0), more_keys=keys_of_lists(self._channel, queues))
 
     # --- A worker's own lease -----------------------------------------------------------------------------------------------------
 
@@ -234,7 +293,7 @@ class LeaseStore:
         self._run(_ADD, lease, tag, next_place())
 
     def renew(self, lease: Lease) -> tuple[float, list[Lease]]:
-        """Renew the lease.  Return Redis's time, and leases that have expired."""
+        """Renew the lease.  Return Redis's time, and the app's leases that have expired."""
         now, expired = self._run(_RENEW, lease, _EXPIRED_MAX)
         return float(now), [Lease.parse(name.decode()) for name in expired]
 
@@ -302,6 +361,12 @@ class LeaseStore:
     def _run(self, source: str, lease: Lease, *arguments: str | float, more_keys: Sequence[str] = ()) -> Any:
         keys = [*keys_of_prelude(self._channel, lease), *more_keys]
         return self._scripts[source](keys, [str(lease), lease.period_s, *arguments])
+
+
+def app_id(name: str | None, channel: Any) -> str:
+    """Return what tells an app from others in the same tables: its name, and all that decides the keys of its queues."""
+    facts = [name, key_prefix(channel), channel.sep, list(channel.priority_steps)]
+    return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:12]
 
 
 def keys_of_prelude(channel: Any, lease: Lease) -> list[str]:

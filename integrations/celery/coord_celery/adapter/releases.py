@@ -69,7 +69,7 @@ OF_BEATS_WITH_REDIS = (
     "kombu.transport.redis:Channel.global_keyprefix",
     "kombu.transport.redis:Channel.pool",
 )
-#: A worker needs these if its broker is Redis.  `redis_fetching.py` checks its own, which only `coord_safe_redis` needs.
+#: A worker needs these if its broker is Redis.  `redis_support.py` checks those that it can do without.
 OF_WORKERS_WITH_REDIS = (
     *OF_BEATS_WITH_REDIS,
     "kombu.transport.redis:Channel._get_pool",
@@ -95,7 +95,7 @@ OF_RABBITMQ = (
     "kombu.connection:Connection.declared_entities",
     "kombu.connection:Connection.qos_semantics_matches_spec",
 )
-#: `coord_redeliver_after` needs these.
+#: The lease on a worker's messages needs these.
 OF_REDELIVERY = (
     "celery.worker.request:Request._apply_result",
     "kombu.transport.redis:Channel._get_message_priority",

@@ -1,8 +1,8 @@
 """Renews a worker's lease on its messages.
 
-Each message joins the lease before its task can start: the consumer adds it, unless the script of `coord_safe_redis` has.  A thread
-does all the rest, because the event loop stands still in a warm shutdown and while the solo pool runs a task.  It is a thread of
-the operating system, so that it also runs while a greenlet computes.
+Each message that the lease covers joins it before its task can start: the consumer adds it, unless the script that took it has.  A
+thread does all the rest, because the event loop stands still in a warm shutdown and while the solo pool runs a task.  It is a
+thread of the operating system, so that it also runs while a greenlet computes.
 
 After a lost connection, the worker takes a new lease, and moves to it the messages that Celery still has.  The old lease expires
 with the others, as if its worker had died.
@@ -19,8 +19,8 @@ from typing import Any
 from coord_celery.adapter.pools import Pool
 from coord_celery.adapter.redis_faults import is_abandoned
 from coord_celery.adapter.redis_full import is_full, warn_full
-from coord_celery.adapter.redis_leases import BATCH_MESSAGES_MAX, Lease, LeaseStore, is_broadcast
-from coord_celery.adapter.redis_scripts import taken_at
+from coord_celery.adapter.redis_leases import BATCH_MESSAGES_MAX, Coverage, Lease, LeaseStore, is_broadcast
+from coord_celery.adapter.redis_scripts import leased_at
 from coord_celery.adapter.request import has_started, is_running, was_given_to_pool
 from coord_celery.connections import TIMEOUT_S
 from coord_celery.messages import RECEIVED, REDELIVERIES_HEADER
@@ -57,8 +57,10 @@ class Renewer:
     _consumer_store: LeaseStore
     _thread_store: LeaseStore
 
-    def __init__(self, worker: str, period_s: float, renewals: Renewals, pool: Pool) -> None:
-        self._lease = Lease.new(worker, period_s)
+    def __init__(self, lease: Lease, renewals: Renewals, pool: Pool, coverage: Coverage | None = None) -> None:
+        #: None if the lease also covers plain tasks.
+        self.coverage = coverage
+        self._lease = lease
         self._renewals = renewals
         self._pool = pool
         self._arrivals: deque[_Delivery] = deque()
@@ -78,18 +80,15 @@ class Renewer:
         return self._lease
 
     def on_connected(self, consumer_store: LeaseStore, thread_store: LeaseStore) -> None:
-        """Use these connections from now on.  The first call raises `ResponseError` if Redis refuses the scripts."""
+        """Use these connections from now on."""
         self._consumer_store = consumer_store
         self._thread_store = thread_store
         if self._thread is None:
-            consumer_store.prune(self._lease, [])  # unlike a renewal, this also works if Redis is full
             self._renewals.record(late_at=self._late_at())
             self._thread = start_thread(self._run, "coord-renewer")
 
     def on_connection_lost(self) -> None:
-        if self._thread is None:  # the worker was never connected
-            return
-        self._lease = Lease.new(self._lease.worker, self._lease.period_s)
+        self._lease = self._lease.successor()
 
     def on_shutdown(self) -> None:
         """Keep the lease, because kombu restores all messages at the end, even if other workers have them by then.
@@ -98,17 +97,18 @@ class Renewer:
         """
         self._renewals.record_lapse()
 
-    def on_received(self, request: Any) -> None:
-        """Add the message of a request to the lease."""
+    def on_received(self, request: Any, *, are_copies_dropped: bool) -> None:
+        """Add the message of a request to the lease, if that covers it."""
         request.request_dict.pop(REDELIVERIES_HEADER, None)  # or the task's retry would inherit it
-        if is_broadcast(request.message):
+        added_at = leased_at(request.message)
+        is_covered = added_at is not None or are_copies_dropped or self.coverage is None
+        if not is_covered or is_broadcast(request.message):
             return
         delivery = _Delivery(request, str(request.message.delivery_tag), self._lease, time.monotonic())
-        leased_at = taken_at(request.message)
-        if leased_at is None:
+        if added_at is None:
             self._add(delivery)
         elif RECEIVED in request.request_dict:
-            request.request_dict[RECEIVED] = leased_at  # `copies.py` must see each late renewal since then
+            request.request_dict[RECEIVED] = added_at  # `copies.py` must see each late renewal since then
         self._arrivals.append(delivery)
 
     def _add(self, delivery: _Delivery) -> None:
