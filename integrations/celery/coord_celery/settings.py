@@ -281,7 +281,7 @@ def _kills_programs(conf: Any) -> bool:
     setting = conf.get("coord_kill_programs")
     if setting not in (None, False, True):  # the text "False" must not turn it on
         raise misconfigured(f"coord_kill_programs must be True or False, not {setting!r}", conf)
-    return bool(setting) and sys.platform == "linux"
+    return setting in (None, True) and sys.platform == "linux"
 
 
 def _uses_rabbitmq(app: Celery) -> bool:

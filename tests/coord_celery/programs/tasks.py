@@ -136,5 +136,6 @@ singleton_task(app, name="starts", shared=False)(start_programs)
 if os.environ.get("SHOP_START_METHOD") != "spawn":  # Celery itself refuses two decorators in a spawned process
     app.task(name="stacked", shared=False)(declare("below", work))
 app.task(name="plain", shared=False)(work)
+app.task(name="plain_autoretry", shared=False, autoretry_for=(Exception,), default_retry_delay=86400)(work)
 app.task(name="plain_variables", shared=False)(variables)
 app.task(name="calls_in_handler", shared=False)(calls_in_handler)

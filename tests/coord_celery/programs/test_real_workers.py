@@ -7,7 +7,7 @@ import sys
 import uuid
 
 import pytest
-from coord_celery import Limit
+from coord_celery import Limit, singleton_workflow
 from coord_celery.pool.processes import ProcessId
 from coord_celery.pool.shared_state import process_started
 
@@ -27,16 +27,19 @@ DISK = Limit("disk", limit=1).path()
 
 
 def settings(**changes):
-    return json.dumps({"include": ["tests.coord_celery.programs.tasks"], "coord_kill_programs": True, **changes})
+    return json.dumps({"include": ["tests.coord_celery.programs.tasks"], **changes})
 
 
 class Job:
     """A call whose programs have started."""
 
-    def __init__(self, shop, task, **options):
+    def __init__(self, shop, task, *, is_step=False, **options):
         self.shop = shop
         self.file = shop.directory / uuid.uuid4().hex
-        self.result = shop.app.send_task(task, (self.file.name,), **options)
+        if is_step:
+            self.result = singleton_workflow(shop.app.signature(task, (self.file.name,)), DISK).delay()
+        else:
+            self.result = shop.app.send_task(task, (self.file.name,), **options)
         until(lambda: len(self._pids(".pids")) == 4 and self._pids(".process"), "the programs run")
         self.programs = [ProcessId(pid, process_started(pid)) for pid in self._pids(".pids")]
         (self.pid,) = self._pids(".process")
@@ -136,6 +139,29 @@ def test_programs_end_if_an_operator_takes_the_lock(make_shop, start, task, end)
     assert job.running_at_release() == 0
 
 
+@pytest.mark.parametrize(
+    ("task", "end", "left"),
+    [
+        ("plain", "soft limit", 0),
+        ("plain", "SIGKILL", 0),
+        ("plain", "revoke", 0),
+        ("plain", "return", 4),
+        slow("plain", "break", 0),
+    ],
+)
+def test_programs_of_a_plain_step_that_is_cut_short_end_before_the_workflow_releases_its_lock(shop, start, task, end, left):
+    job = start(shop, task, is_step=True)
+    ENDS[end](job)
+    assert job.running_at_release() == left
+
+
+def test_programs_of_a_plain_step_end_if_it_is_retried_after_a_time_limit(shop, start):
+    job = start(shop, "plain_autoretry", is_step=True)
+    ENDS["soft limit"](job)
+    until(lambda: job.running() == 0, "the programs end")
+    shop.client.lock(DISK).break_(job.holder().token, "its retry is due tomorrow")
+
+
 def test_programs_of_a_run_without_a_lock_end_too(shop, start):
     job = start(shop, "rate")
     ENDS["SIGKILL"](job)
@@ -191,8 +217,8 @@ def test_programs_end_if_the_main_process_is_shut_down_killed_or_frozen(make_sho
     assert job.running_at_release() == 0
 
 
-def test_programs_survive_without_the_setting(make_shop, start):
-    shop = make_shop(SHOP_SETTINGS=settings(coord_kill_programs=None))
+def test_programs_survive_if_the_setting_is_off(make_shop, start):
+    shop = make_shop(SHOP_SETTINGS=settings(coord_kill_programs=False))
     shop.start_worker("-c", "1")
     for end in ("soft limit", "SIGKILL"):
         job = start(shop, "singleton")
@@ -200,9 +226,9 @@ def test_programs_survive_without_the_setting(make_shop, start):
         assert job.running_at_release() == 4
 
 
-def test_other_pool_warns_and_sets_no_mark(shop, make_shop):
-    threads = make_shop(SHOP_SETTINGS=settings())
+@pytest.mark.parametrize("setting", [None, slow(True)])
+def test_other_pool_sets_no_mark_and_warns_only_of_an_explicit_setting(make_shop, setting):
+    threads = make_shop(SHOP_SETTINGS=settings(coord_kill_programs=setting))
     worker = threads.start_worker("-P", "threads")
-    assert "coord_kill_programs has no effect" in worker.log.read_text()
-    assert "has no effect" not in shop.workers[0].log.read_text()
+    assert ("coord_kill_programs has no effect" in worker.log.read_text()) == bool(setting)
     assert "_COORD_CELERY_RUN" not in threads.app.send_task("variables").get(60)

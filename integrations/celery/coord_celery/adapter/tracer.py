@@ -72,6 +72,14 @@ def error_of(outcome: Any) -> BaseException | None:
     return error
 
 
+def raised_in(outcome: Any) -> BaseException | None:
+    """Return the error with which the task has failed, or for which it is retried."""
+    if outcome.info is not None and outcome.info.state == states.RETRY:
+        error: BaseException | None = outcome.info.retval.exc
+        return error
+    return error_of(outcome)
+
+
 def drop_traceback_of_ignore(outcome: Any) -> None:
     """Drop the traceback if the task has raised `Ignore`: sending it to the main process takes milliseconds."""
     if isinstance(outcome.retval, ExceptionInfo) and outcome.retval.type is Ignore:

@@ -1,6 +1,7 @@
 """Pool process: marks the programs of a run, and kills them if an exception cuts the run short (`pool/programs.py`).
 
 A process has one environment, so only its outermost run has a mark.  The programs of a task that this run calls count as its own.
+A plain task has a mark only as a step of a workflow.
 """
 
 import itertools
@@ -8,13 +9,14 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeGuard
 
-from celery import states
+from celery import Task, states
 from celery.exceptions import SoftTimeLimitExceeded
 
+from coord_celery.adapter.tracer import Tracer, raised_in
 from coord_celery.errors import LockLost
-from coord_celery.link import PoolChildConnection
+from coord_celery.link import PoolChildConnection, ProcessConnection
 from coord_celery.pool import programs
 from coord_celery.pool.shared_state import Slot
 from coord_celery.running.run_state import Guarded, Run
@@ -27,16 +29,38 @@ _run_counter = itertools.count()
 
 def mark_programs(run: Run) -> None:
     """Give a run that starts its mark, if `coord_kill_programs` applies to it."""
-    connection = run.connection
-    if not isinstance(connection, PoolChildConnection) or not connection.settings.kills_programs:
-        return
     if run.is_call and threading.current_thread() is not threading.main_thread():
         return  # its mark would also go to the programs of the other threads
+    run.marked_slot = _set_mark(run.connection)
+
+
+def trace_plain_step(task: Task, tracer: Tracer, task_id: str, *call: Any) -> Any:
+    """Call the tracer of a workflow's step that has no run, and kill its programs if it is cut short."""
+    slot = _set_mark(task.app.coord_link.connection())
+    error = None
+    try:
+        outcome = tracer(task_id, *call)
+        error = raised_in(outcome)
+    except BaseException as raised:
+        error = raised
+        raise
+    finally:
+        if _matches(error, _INTERRUPTIONS):
+            _kill(slot, f"task {task.name}[{task_id}]")
+        else:
+            _remove_mark(slot)
+    return outcome
+
+
+def _set_mark(connection: ProcessConnection | None) -> Slot | None:
+    """Return the slot of this process, unless it marks no programs, or has a mark already."""
+    if not isinstance(connection, PoolChildConnection) or not connection.settings.kills_programs:
+        return None
     slot = connection.slot()
     if slot.run_number:
-        return
-    run.marked_slot = slot
+        return None
     programs.set_mark(slot, 1 + next(_run_counter) % programs.RUN_NUMBER_MAX)
+    return slot
 
 
 def call_body(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:
@@ -60,7 +84,8 @@ def on_end(run: Run, state: str | None, result: object) -> None:
     if _is_cut_short(run, state, result):
         kill_programs(run)
     else:
-        _remove_mark(run)
+        _remove_mark(run.marked_slot)
+        run.marked_slot = None
 
 
 def _is_cut_short(run: Run, state: str | None, result: object) -> bool:
@@ -82,30 +107,30 @@ def _matches(error: object, classes: tuple[type[BaseException], ...]) -> bool:
 
 def kill_programs(run: Run) -> None:
     """Kill the programs of the run, unless it has no mark any more."""
-    slot = _marked_slot(run)
-    if slot is None:
+    try:
+        _kill(run.marked_slot, f"task {run.task.name}[{run.task_id}]")
+    finally:
+        run.marked_slot = None
+
+
+def _kill(slot: Slot | None, owner: str) -> None:
+    if not _is_own(slot):
         return
     marks = programs.marks_of([slot])
-    owner = f"task {run.task.name}[{run.task_id}]"
     try:
         programs.kill_and_log(marks, owner)
     except _INTERRUPTIONS:  # a second one, such as the hard time limit after the soft one
         programs.kill_and_log(marks, owner)
         raise
     finally:
-        _remove_mark(run)
-
-
-def _remove_mark(run: Run) -> None:
-    slot = _marked_slot(run)
-    if slot is not None:
         programs.remove_mark(slot)
-        run.marked_slot = None
 
 
-def _marked_slot(run: Run) -> Slot | None:
-    """Return None also in a child that the task has forked, which ends its copy of the run if it calls `sys.exit`."""
-    slot = run.marked_slot
-    if slot is None or slot.pid != os.getpid():
-        return None
-    return slot
+def _remove_mark(slot: Slot | None) -> None:
+    if _is_own(slot):
+        programs.remove_mark(slot)
+
+
+def _is_own(slot: Slot | None) -> TypeGuard[Slot]:
+    """Return False also in a child that the task has forked, which ends its copy of the run if it calls `sys.exit`."""
+    return slot is not None and slot.pid == os.getpid()

@@ -3,7 +3,7 @@
 In each round it writes the lease to the shared state, stops children whose lease is about to end, and checks for dead children.  It
 notices a death at once (`exits`), whatever the reason: SIGKILL, lack of memory, a hard time limit, a revoke or a cold shutdown.  It
 then closes the dead child's attachment.  This releases the child's locks, and the cluster refuses calls that the child has already
-sent.  With `coord_kill_programs`, the programs of the child's run are killed first.
+sent.  The programs of the child's run are killed first.
 
 The thread itself must not be delayed.  So one cleanup thread calls the cluster, and another one kills programs.
 """

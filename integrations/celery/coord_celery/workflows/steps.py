@@ -24,7 +24,7 @@ from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.pool import arrival_order
 from coord_celery.pool.visibility import hidden_pool_error
-from coord_celery.running import finish, runner
+from coord_celery.running import finish, interruptions, runner
 from coord_celery.running.decide import requeue
 from coord_celery.running.results import stored_state
 from coord_celery.running.run_state import Run
@@ -83,6 +83,8 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
     holding.on_late_end = partial(calls.end, task.app, run)
     try:
         substitute_if_refused = _admit_step(task, holding, request)
+        if not isinstance(task, GuardedTask):
+            tracer = partial(interruptions.trace_plain_step, task, tracer)
         return _trace_and_propagate_failure(task, substitute_if_refused or tracer, uuid, args, kwargs, request)
     except Reject as error:
         holding.comes_again |= bool(error.requeue and task.acks_late)
