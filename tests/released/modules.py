@@ -19,7 +19,7 @@ INTERNAL = {
         adapter adapter.* app beat.* bootsteps callbacks cleanup commands.* connections console console.* copies definition
         definition.* events.bootsteps events.buffer events.calling events.calls events.consumers events.details
         events.dispatcher events.event_types events.handlers events.logs events.observer events.recorder events.records
-        events.settings link messages
+        events.handover events.settings events_task link messages
         monitoring monitoring.* paths pool pool.* project publishing.* rabbitmq redelivery redelivery.* redis_restart reports
         reports.* redis_support reservations reservations.* revoked running.* safe_redis setting_names settings signing stamps
         task_message

@@ -2,7 +2,7 @@
 
 from celery import Celery
 
-from coord_celery import callbacks
+from coord_celery import callbacks, events_task
 from coord_celery.adapter import signals
 from coord_celery.adapter.connecting import prepare_redis_connections
 from coord_celery.adapter.forking import renew_locks_after_forks
@@ -45,6 +45,7 @@ def init_app(app: Celery) -> Celery:
         wrap_send_task(app, callbacks.send_task)
         wrap_sent_commands(app, record_sent)
         starter.register(app)
+        events_task.register(app)
     signals.connect(callbacks)
     renew_locks_after_forks()
     return app

@@ -37,6 +37,7 @@ from coord_celery.running.unstarted import on_revoke_received
 from coord_celery.setting_names import real_name
 from coord_celery.settings import Settings
 from coord_celery.signing import warn_of_unsigned
+from coord_celery.tasks.own import OwnTask
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 from coord_celery.worker.child_monitor import ChildMonitor
@@ -44,7 +45,6 @@ from coord_celery.worker.greenlet_session import GreenletSession
 from coord_celery.worker.membership import Membership, WorkerInfo
 from coord_celery.worker.session import WorkerSession
 from coord_celery.worker.stopped_tasks import StoppedTasks
-from coord_celery.workflows.starter import Starter
 from coord_core.system import pidfds
 from coord_core.system.greenlets import patched_by
 
@@ -217,7 +217,7 @@ def _new_shared_state(margin_s: float) -> SharedState:
 def _refuse_guarded_tasks(worker: Any) -> None:
     """Every app has the starter, and any task can be a step.  So workflows fail only when they reach a hidden pool process."""
     for task in worker.app.tasks.values():
-        if isinstance(task, GuardedTask) and not isinstance(task, Starter):
+        if isinstance(task, GuardedTask) and not isinstance(task, OwnTask):
             raise hidden_pool_error(task.name)
 
 

@@ -37,8 +37,12 @@ SHARED_ROOT = "/celery/shared"
 APPS = "/celery/apps"
 HIDDEN_ROOT = "/celery/hidden"
 
-#: The name of the task that starts workflows.  Every app with the plugin has it.
+#: The name of the task that starts workflows.
 WORKFLOW_TASK = "coord.workflow"
+#: The name of the task that publishes the events of a worker that has shut down.  Celery's lists of tasks hide this prefix.
+EVENTS_TASK = "celery.coord_events"
+#: Every app with the plugin has these tasks.
+OWN_TASKS = (WORKFLOW_TASK, EVENTS_TASK)
 
 #: Longer keys and names are cut, and a digest is appended.  A path can have 512 bytes, and the namespace may take half of them.
 KEY_BYTES_MAX = 120

@@ -21,7 +21,7 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.functional import maybe_list
 
 from coord_celery.cleanup import cleanup
-from coord_celery.paths import WORKFLOW_TASK
+from coord_celery.paths import OWN_TASKS
 from coord_core import Client, Versioned, errors
 
 logger = logging.getLogger("coord.celery")
@@ -112,7 +112,7 @@ def record_received(app: Celery, task_id: Any, *, terminate: bool) -> None:
 
 
 def has_guarded_tasks(app: Celery) -> bool:
-    guarded = (task for name, task in app.tasks.items() if name != WORKFLOW_TASK and hasattr(task, "coord_options"))
+    guarded = (task for name, task in app.tasks.items() if name not in OWN_TASKS and hasattr(task, "coord_options"))
     return not app.conf.task_always_eager and any(guarded)
 
 

@@ -4,7 +4,7 @@ import asyncio
 import json
 import queue
 import threading
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 from celery import Celery
@@ -317,7 +317,7 @@ def test_cold_shutdown_stops_the_recorder_and_the_handlers_with_a_short_timeout(
         step.start(worker)
         step.terminate(worker)
     assert worker.app.coord_recorder is None
-    recorder.stop.assert_called_once_with(bootsteps._COLD_STOP_S)
+    recorder.stop.assert_called_once_with(bootsteps._COLD_STOP_S, ANY)
     consumers.stop.assert_called_once_with(bootsteps._COLD_STOP_S)
 
 

@@ -16,9 +16,11 @@ from coord_celery.events.receiver import TopicReceiver
 from coord_celery.events.recorder import Recorder
 from coord_celery.events.records import GAP, TaskDelivery, decode, encode, identify
 from coord_celery.events.settings import EventsSettings
+from coord_celery.paths import EVENTS_TASK
 
 from tests.coord_celery.events.handler_processes import handler_environment, processed_events
 from tests.coord_celery.queued import waiting_at_the_broker
+from tests.support.tiers import more, slow
 from tests.support.waiting import until
 
 TOPIC = "/celery/events"
@@ -138,6 +140,35 @@ def test_killed_worker_has_acknowledged_only_tasks_whose_events_are_on_the_topic
         cluster.signal_nodes(signal.SIGCONT)
     recorded_ids = until(lambda: ids(events(shop, "task-succeeded")), "the service answers")
     assert {result.id for result in results} - recorded_ids <= waiting_at_the_broker(shop)
+
+
+@pytest.mark.parametrize(
+    ("options", "settings", "signum"),
+    [
+        more("-c 2", {}, signal.SIGTERM),
+        slow("-c 2", {}, signal.SIGQUIT),
+        slow("-c 2", {"coord_events_durability": "sync", "task_acks_late": True}, signal.SIGTERM),
+        slow("-c 2 -Q other", {"task_routes": {"*": {"queue": "other"}}}, signal.SIGTERM),
+        *(slow(f"-c 2 -P {pool}", {}, signal.SIGTERM) for pool in ("threads", "solo", "gevent")),
+    ],
+)
+def test_next_worker_records_the_events_of_one_that_stops_in_an_outage(make_recorded_shop, cluster, options, settings, signum):
+    """The next worker starts in the outage, too.  No task runs twice."""
+    shop = make_recorded_shop(**settings)
+    worker = shop.start_worker(*options.split())
+    cluster.signal_nodes(signal.SIGSTOP)
+    try:
+        results = [shop.task("follow").delay(number) for number in range(5)]
+        until(lambda: worker.log.read_text().count(" succeeded in ") == 5, "the tasks are done")
+        worker.process.send_signal(signum)
+        worker.process.wait(120)
+        successor = shop.start_worker(*options.split(), ready=False)
+        until(lambda: f"{EVENTS_TASK}[" in successor.log.read_text(), "the next worker has the events")
+    finally:
+        cluster.signal_nodes(signal.SIGCONT)
+    until(lambda: ids(events(shop, "task-succeeded")) == {result.id for result in results}, "the events are recorded")
+    until(lambda: waiting_at_the_broker(shop) == set(), "the broker is empty")
+    assert len({tuple(event["record_id"]) for event in events(shop) if event["type"].startswith("task-")}) == 3 * 5
 
 
 @pytest.mark.slow  # 100,000 events: minutes of tasks

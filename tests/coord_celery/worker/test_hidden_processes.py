@@ -25,11 +25,11 @@ OTHER_GROUP = ("--gid", "65534")
 #: An app that has only the shop's plain tasks.
 PLAIN_APP = """
 from coord_celery.tasks.task import GuardedTask
-from coord_celery.workflows.starter import Starter
+from coord_celery.tasks.own import OwnTask
 from tests.coord_celery.shop import app
 
 for task in list(app.tasks.values()):
-    if isinstance(task, GuardedTask) and not isinstance(task, Starter):
+    if isinstance(task, GuardedTask) and not isinstance(task, OwnTask):
         app.tasks.unregister(task.name)
 """
 

@@ -1,17 +1,19 @@
 """The bootsteps that add the recorder to a worker, and the handlers if `coord_events_in_worker` is set."""
 
+from functools import partial
 from typing import Any
 
 from celery import bootsteps
 
 from coord_celery.adapter.steps import EVENTS_STEP, FORKING_STEPS, POOL_STEP, enable_events, insert_before_pool
 from coord_celery.events.consumers import EventConsumers
+from coord_celery.events.handover import hand_over
 from coord_celery.events.logs import LogRecorder
 from coord_celery.events.recorder import Recorder
 from coord_celery.events.settings import EventsSettings
 
-#: How long a warm and a cold shutdown try to publish the remaining events, in seconds.  The cold timeout also limits the wait for
-#: running handlers.
+#: How long a warm and a cold shutdown try to publish the remaining events if the broker does not take them, in seconds.  The cold
+#: timeout also limits the wait for running handlers.
 _WARM_STOP_S, _COLD_STOP_S = 10.0, 2.0
 
 
@@ -52,7 +54,7 @@ class EventsStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._logs.stop()
         worker.app.coord_recorder = None
         if self._recorder is not None:
-            self._recorder.stop(timeout)
+            self._recorder.stop(timeout, partial(hand_over, worker.app))
 
 
 class DispatcherStep(bootsteps.Step):  # type: ignore[misc]

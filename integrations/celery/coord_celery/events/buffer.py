@@ -32,6 +32,8 @@ class Buffer:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._items: deque[Item] = deque()
+        #: The items that `take` has returned last.
+        self._taken: list[Item] = []
         #: The lock is reentrant, because a signal handler may put an item while its own thread is putting one.
         self._lock = RLock()
         #: Wakes the task that waits for an item; None: no task waits.
@@ -61,10 +63,16 @@ class Buffer:
         while True:
             with self._lock:
                 if self._items or self._closed:
-                    return [self._items.popleft() for _ in range(min(count, len(self._items)))]
+                    self._taken = [self._items.popleft() for _ in range(min(count, len(self._items)))]
+                    return self._taken
                 woken = asyncio.Event()
                 self._wake = lambda woken=woken: loop.call_soon_threadsafe(woken.set)
             await woken.wait()
+
+    def unfinished(self) -> list[Item]:
+        """Return the waiting items, after those that the task is working on."""
+        with self._lock:
+            return [*self._taken, *self._items]
 
     def _wake_up(self) -> None:
         wake, self._wake = self._wake, None

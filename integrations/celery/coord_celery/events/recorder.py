@@ -1,7 +1,8 @@
 """Publishes events to the topic, in a thread of the worker's main process with a session of its own.
 
 While one batch is being published, the next one collects in the buffer.  A batch that fails is published again until it succeeds.
-So an event can be on the topic twice, with the same record id, and the buffer fills up meanwhile.
+So an event can be on the topic twice, with the same record id, and the buffer fills up meanwhile.  At a shutdown, the broker gets
+the events that are left (`handover.py`).
 """
 
 import asyncio
@@ -31,12 +32,17 @@ from coord_celery.stamps import call_in
 from coord_core import AsyncClient, OutgoingMessage, errors
 from coord_core.system.greenlets import Hub, Thread, current_hub, start_thread
 from coord_core.system.thread_loop import new_loop
+from coord_core.text import plural
 
 logger = logging.getLogger("coord.celery")
 
 #: Maximum number of events in a batch.
 BATCH = 1_000
 _RETRY_S = 0.5
+#: How long `stop` waits before it hands the events to the broker, in seconds.  Docker kills a worker 10 s after its SIGTERM.
+_HANDOVER_AFTER_S = 2.0
+#: How long `stop` waits for the thread to close its session, which holds nothing, in seconds.
+_CLOSE_S = 1.0
 #: How often `stop` checks whether greenlets have sent their acknowledgements to the broker.
 _POLL_INTERVAL_S = 0.005
 
@@ -88,23 +94,42 @@ class Recorder:
         if self._thread is None:
             self._thread = start_thread(self._run, "coord-events")
 
-    def stop(self, timeout: float) -> None:
-        """Publish the remaining events, for at most `timeout` seconds.
+    def stop(self, timeout: float, hand_over: Callable[[Sequence[OutgoingMessage]], None]) -> None:
+        """Publish the remaining events, or else pass them to `hand_over`.  If that fails too, go on for `timeout` seconds.
 
         Events that remain then are lost; their tasks are not acknowledged.
         """
         self._buffer.close()
         if self._thread is None:
             return
-        self._thread.join(timeout)
-        if self._thread.is_alive():
-            logger.error("event recorder: events are lost, because they could not be published within %g s", timeout)
-            with contextlib.suppress(RuntimeError):  # the thread has just ended
-                self._cancel()
+        self._thread.join(_HANDOVER_AFTER_S)
+        is_handed_over = self._thread.is_alive() and self._try_handover(hand_over)
+        if not is_handed_over:
             self._thread.join(timeout)
+
+        with contextlib.suppress(RuntimeError):  # the thread has ended
+            self._cancel()
+        self._thread.join(_CLOSE_S)
+        if is_handed_over:
+            _call_functions(self._buffer.unfinished())
+        elif self._buffer.unfinished():
+            logger.error("event recorder: events are lost, because neither coord nor the broker has taken them")
+
         deadline_s = time.monotonic() + timeout
         while self._pending_acks and time.monotonic() < deadline_s:
             time.sleep(_POLL_INTERVAL_S)
+
+    def _try_handover(self, hand_over: Callable[[Sequence[OutgoingMessage]], None]) -> bool:
+        records = self._records_of(self._buffer.unfinished())
+        if not records:
+            return True
+        try:
+            hand_over(records)
+        except Exception as error:  # noqa: BLE001 - each broker has its own
+            logger.error("event recorder: cannot hand the remaining events to the broker: %s", type(error).__name__)
+            return False
+        logger.warning("event recorder: coord has not taken %s, so another worker will record them", plural(len(records), "event"))
+        return True
 
     def _ack_in_greenlet(self, hub: Hub, ack: Callable[[], object]) -> None:
         """Pass an acknowledgement to a greenlet: the recorder's thread must not use the greenlets' connection to the broker."""
@@ -132,11 +157,9 @@ class Recorder:
 
     async def _publish(self, items: Sequence[Item]) -> None:
         """Publish the events among the items; then call the functions among them."""
-        for batch in in_batches(self._record_of(item) for item in items if not callable(item)):
+        for batch in in_batches(self._records_of(items)):
             await self._publish_batch(batch)
-        for item in items:
-            if callable(item):
-                item()
+        _call_functions(items)
 
     async def _publish_batch(self, batch: list[OutgoingMessage]) -> None:
         """Publish a batch, and try again until it succeeds.  Logs only the first error."""
@@ -152,6 +175,9 @@ class Recorder:
             else:
                 return
 
+    def _records_of(self, items: Sequence[Item]) -> list[OutgoingMessage]:
+        return [self._record_of(item) for item in items if not callable(item)]
+
     def _record_of(self, item: Event | Gap) -> OutgoingMessage:
         if isinstance(item, Gap):
             return self._report_dropped(item.lost, with_real_names("the buffer (coord_events_buffer) was full"))
@@ -165,13 +191,19 @@ class Recorder:
         return encode(gap(self._hostname, lost))
 
 
+def _call_functions(items: Sequence[Item]) -> None:
+    for item in items:
+        if callable(item):
+            item()
+
+
 class Recording:
     """The events of one message, which carry its delivery.  The message's request calls it (`adapter/request.py`).
 
     With "sync" it acknowledges the message last.  Celery acknowledges a finished task first and sends its event afterwards.  If the
     main process is killed between the two, no event of it is recorded.  So this class keeps the acknowledgement until the request
     has sent its last event, and queues it in the recorder behind that event.  When the broker deletes a message, its events are on
-    the topic.
+    the topic, or in the broker.
 
     This applies to tasks with `acks_late`.  Other tasks are acknowledged before they run.
     """

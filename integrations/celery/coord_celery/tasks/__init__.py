@@ -7,5 +7,5 @@
     call      `delay()` calls `GuardedTask.apply_async`.  `publishing/` describes the way from there to the broker
     run       in the worker, the wrapped hooks, `GuardedTask.__call__` and the wrapped body call the runner: see `running/`
 
-`typed.pyi` tells type checkers what the decorators return.
+`own.py` has the class of the plugin's own tasks.  `typed.pyi` tells type checkers what the decorators return.
 """

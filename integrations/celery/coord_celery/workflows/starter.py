@@ -19,7 +19,6 @@ from celery.result import allow_join_result
 from celery.utils.functional import maybe_list
 
 from coord_celery.adapter.app import has_task
-from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable
 from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, random_id
 from coord_celery.paths import WORKFLOW_TASK
@@ -29,7 +28,7 @@ from coord_celery.running.decide import Action, Outcome, requeue
 from coord_celery.running.results import has_followers
 from coord_celery.running.run_state import Run
 from coord_celery.stamps import WorkflowRun, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
-from coord_celery.tasks.task import SingletonTask
+from coord_celery.tasks.own import OwnTask
 from coord_celery.waiting.parking import unpark
 from coord_celery.workflows import calls, pending
 from coord_celery.workflows.holding import Holding
@@ -116,26 +115,13 @@ def _check_canvas(canvas: dict[str, Any]) -> None:
         )
 
 
-class Starter(SingletonTask):
-    """The class of the starter.  It does not inherit from the app's task class, whose hooks are meant for the app's own tasks."""
-
-    abstract = True
-    singleton = SingletonOptions(scope="running", unique_on=())
-    acks_late = reject_on_worker_lost = True
-    #: Do not track child tasks, or the results of all steps would be stored with this task's state.
-    trail = False
-
-    def _key_of_run(self, args: Any, kwargs: Any) -> str:
-        return str(self.request.id)
-
-
 def register(app: Celery) -> None:
     """Give the app its starter."""
     if not has_task(app, WORKFLOW_TASK):
-        app.task(name=WORKFLOW_TASK, base=Starter, bind=True, shared=False)(start_workflow)
+        app.task(name=WORKFLOW_TASK, base=OwnTask, bind=True, shared=False)(start_workflow)
 
 
-def start_workflow(self: Starter, *args: Any, coord_workflow: dict[str, Any], **kwargs: Any) -> Any:
+def start_workflow(self: OwnTask, *args: Any, coord_workflow: dict[str, Any], **kwargs: Any) -> Any:
     """Run a canvas under its lock.  `coord_workflow`: the arguments of `singleton_workflow`.  The others go to the first tasks."""
     name, on_conflict, hold = (coord_workflow[each] for each in ("name", "on_conflict", "hold"))
     plain, run = plain_copy(coord_workflow["canvas"]), self._own_run
@@ -173,7 +159,7 @@ def _call_stamp(request: Any) -> str:
     return json.dumps({"id": str(request.id), "started": round(time.time(), 3), **of_beat})
 
 
-def _publish(starter: Starter, run: WorkflowRun, plain: dict[str, Any]) -> Any:
+def _publish(starter: OwnTask, run: WorkflowRun, plain: dict[str, Any]) -> Any:
     """Publish the steps, so that the last one gives the call its result and its followers."""
     request = starter.request
     for task in tasks_of(plain) if request.reply_to else ():
@@ -257,7 +243,7 @@ def _leave_run(app: Celery, taken: list[Holding], *, is_published: bool) -> None
             holding.leave()  # Celery stores the starter's own outcome
 
 
-def _run_eagerly(task: Starter, canvas: Signature, path: str, on_conflict: str) -> Any:
+def _run_eagerly(task: OwnTask, canvas: Signature, path: str, on_conflict: str) -> Any:
     """Run the canvas in this thread.  Like a singleton task, it takes the lock only with the setting `coord_eager`."""
     with contextlib.ExitStack() as stack:
         if task._coord_link.eager:

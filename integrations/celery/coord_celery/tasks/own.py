@@ -1,0 +1,22 @@
+"""`OwnTask`: the class of the tasks that the plugin adds to each app."""
+
+from typing import Any
+
+from coord_celery.definition.options import SingletonOptions
+from coord_celery.tasks.task import SingletonTask
+
+
+class OwnTask(SingletonTask):
+    """A singleton task whose key is its own task id, so that only copies of its message conflict.  It survives its worker.
+
+    It does not inherit from the app's task class, whose hooks are meant for the app's own tasks.
+    """
+
+    abstract = True
+    singleton = SingletonOptions(scope="running", unique_on=())
+    acks_late = reject_on_worker_lost = True
+    #: Do not track child tasks, or the results of all steps of a workflow would be stored with its starter's state.
+    trail = False
+
+    def _key_of_run(self, args: Any, kwargs: Any) -> str:
+        return str(self.request.id)
