@@ -99,6 +99,8 @@ end
 
 _ADD = "add(ARGV[3], ARGV[4])"
 
+_REMOVE = "remove(ARGV[3]) delete_if_empty()"
+
 # It also writes if the lease is empty.  So an idle worker notices a full or read-only Redis, in which the others cannot renew.
 # The id of a lease that release 0.9 has stored names no app.  That release requires tables of its own for each app.
 _RENEW = """
@@ -276,7 +278,7 @@ class LeaseStore:
         self._channel = channel
         self._prefix = key_prefix(channel)
         self._client = unprefixed_client(channel) if own_timeout_s is None else separate_client(channel, own_timeout_s)
-        sources = _ADD, _RENEW, _REFRESH, _PRUNE, _MOVE, _READ, _RESTORE, _TRY
+        sources = _ADD, _REMOVE, _RENEW, _REFRESH, _PRUNE, _MOVE, _READ, _RESTORE, _TRY
         self._scripts = {source: self._client.register_script(PRELUDE + source) for source in sources}
 
     def disconnect(self) -> None:
@@ -291,6 +293,10 @@ class LeaseStore:
     def add(self, lease: Lease, tag: str) -> None:
         """Add a message that has just arrived, and renew the lease."""
         self._run(_ADD, lease, tag, next_place())
+
+    def remove(self, lease: Lease, tag: str) -> None:
+        """Leave a message to its visibility timeout."""
+        self._run(_REMOVE, lease, tag)
 
     def renew(self, lease: Lease) -> tuple[float, list[Lease]]:
         """Renew the lease.  Return Redis's time, and the app's leases that have expired."""

@@ -326,6 +326,9 @@ class CoordRequest:
         except Exception as error:  # noqa: BLE001 - gevent and eventlet have different ones
             self.acknowledged = True
             logger.warning("after the acknowledgement of a task, the prefetch count was not changed: %s", error)
+        renewer = getattr(self.task.app, "coord_renewer", None)
+        if renewer is not None and not self.message.acknowledged:
+            renewer.on_acknowledgement_delayed(self)
 
     def _was_stopped_before_its_body(self) -> bool:
         """Whether the lease of the task's process has ended while the process was requesting the lock."""

@@ -119,6 +119,18 @@ class Renewer:
                 "task %s was not added to the lease, so its visibility timeout applies: %s", delivery.request.id, error
             )
 
+    def on_acknowledgement_delayed(self, request: Any) -> None:
+        """The pool `solo` is starting a task without `acks_late`, and acknowledges it only after its body.
+
+        By default, take its message out of the lease.  If the worker froze, nothing would keep the copy from running, too.
+        """
+        if self.coverage is None:
+            return
+        try:
+            self._consumer_store.remove(self._lease, str(request.message.delivery_tag))
+        except Exception as error:  # noqa: BLE001 - as above
+            self._log.warning("task %s stays in the lease, so it can run twice if this worker freezes: %s", request.id, error)
+
     def stop(self) -> None:
         """Stop renewing.  Messages that kombu could not give back stay in the lease until it expires."""
         self._stop_requests.put(True)
