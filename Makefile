@@ -220,7 +220,7 @@ test-bench: setup deps ## run each benchmark briefly, to see that it works
 	$(BIN)/python -m bench --rounds 1 --seconds 0.2
 	$(BIN)/python -m bench.peers --rounds 1 --seconds 0.2 --warm-up 0.2 --trials 1
 	@$(MAKE) --no-print-directory bench-celery OPTIONS='--rounds 1 --count 20'
-	$(BIN)/python -m bench.redelivery --rounds 1 --count 20
+	$(BIN)/python -m bench.redelivery --rounds 1 --count 20 --workers 2 --seconds 0.5
 	$(BIN)/python -m bench.reports --warm-up 1 --seconds 3
 	$(BIN)/python -m bench.reconnects --tls --sessions 4 --attached 8
 	$(BIN)/python -m bench.waiting --warm-up 10 --keys 10
