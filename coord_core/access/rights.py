@@ -87,6 +87,7 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.USE, topics.TopicPublish, paths=lambda it: (it.path, it.once, it.fence.path if it.fence else "")),
     **_require_role(Role.USE, parking.Park, paths=lambda it: (it.path, it.gate)),
     **_require_role(Role.USE, jobs.AcquireAll, paths=_paths_of_job),
+    **_require_role(Role.USE, jobs.Retake, paths=lambda it: it.held_paths),
     # These requests need the operator role.
     **_require_role(Role.OPERATE, locks.LockBreak, groups.GroupRemove),
 }

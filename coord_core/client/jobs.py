@@ -18,9 +18,11 @@ from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.blocking.lock_handle import Grant
 from coord_core.client.resources.limiter import parse_rate
 from coord_core.client.resources.lock_handle import RELEASE_ERRORS, AsyncGrant, broken_error, translate_release_error
-from coord_core.client.session.session import SessionState
+from coord_core.client.session.session import BY_LEASE, SessionState
+from coord_core.client.view import SessionView
 from coord_core.errors import LockLost
 from coord_core.protocol.base import Owner
+from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.jobs import (
     LABELS_MAX,
     LOCK,
@@ -33,17 +35,26 @@ from coord_core.protocol.jobs import (
     Pause,
     PauseInfo,
     Recheck,
+    Retake,
 )
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
 from coord_core.protocol.parking import Delivery, ParkedPage, ParkedScan, ParkingFetch, ParkingFetched, PieceName, Purge, ScanCursor
 from coord_core.protocol.semaphores import SemaphoreRelease
-from coord_core.types import FencingToken
+from coord_core.protocol.upgrades.versions import TABLE
+from coord_core.types import FencingToken, SessionId
 
 logger = logging.getLogger("coord.client")
 
 #: For `AcquireAll.owner`, which `Jobs.acquire` fills in.
 NO_OWNER = Owner("", 0, "")
+
+_RETAKE_VERSION = TABLE.latest([Retake])
+
+
+def is_lost_by_lease(session: SessionView) -> bool:
+    """Return whether the lease of the last lost session has run out.  Otherwise an operator or the cluster has ended it."""
+    return session.loss is not None and session.loss.details.get("by") == BY_LEASE
 
 
 def rate_need(path: str, per_s: float, burst: int, amount: int = 1, pauses: tuple[str, ...] = ()) -> Need:
@@ -99,7 +110,42 @@ class Jobs:
         parts = [] if into is None else into
         return self._client.run(partial(self._acquire, operation, held, parts), self._undo)
 
-    async def _acquire(self, operation: AcquireAll, held: list[tuple[str, bool]], into: list[Part]) -> Taken | Blocked:
+    @property
+    def session(self) -> SessionView:
+        return self._core.session
+
+    @property
+    def can_retake(self) -> bool:
+        """Whether the cluster's machine version has `Retake`.  Call it when the client has a session."""
+        return self._core.driver().session.machine_version >= _RETAKE_VERSION
+
+    def keep_session_when_lost(self) -> None:
+        """If the session's lease runs out, leave its grants to `retake` and `close_lost_session`, or to its expiry."""
+        self._core.driver().session.closes_when_lost = False
+
+    def close_lost_session(self, session: SessionId) -> None:
+        """Close a session that another client of this process has lost."""
+
+        async def close() -> None:
+            await self._core.driver().command(CloseSession(session))
+
+        self._client.run(close)
+
+    def retake(self, job: Retake, label: str) -> list[Part] | Blocked:
+        """Hold the permits of a running job again.  Waits until the cluster answers, or the session ends."""
+        full = self._core.full_path
+        operation = replace(
+            job,
+            owner=self._core._owner_with_label(label),
+            permits=tuple(replace(held, path=full(held.path)) for held in job.permits),
+            own_lock=job.own_lock and full(job.own_lock),
+        )
+        held = [(path, path == job.own_lock) for path in job.held_paths]
+        parts: list[Part] = []
+        answer = self._client.run(partial(self._acquire, operation, held, parts), self._undo)
+        return answer if isinstance(answer, Blocked) else parts
+
+    async def _acquire(self, operation: AcquireAll | Retake, held: list[tuple[str, bool]], into: list[Part]) -> Taken | Blocked:
         driver = self._core.driver()
         if driver.work.is_stopping:
             self._core.check_caller_works()
@@ -107,7 +153,7 @@ class Jobs:
         try:
             answer: AllGranted | Blocked = await future
         except asyncio.CancelledError:
-            if isinstance(late := driver.withdraw(call, future, operation.path), AllGranted):
+            if isinstance(late := driver.withdraw(call, future, ""), AllGranted):
                 self._give_back(held, late.token)
             raise
         if isinstance(answer, AllGranted):

@@ -61,6 +61,7 @@ from coord_core.machine.locks.read_write import ReadWriteLocks
 from coord_core.machine.locks.semaphores import Semaphore, Semaphores
 from coord_core.machine.parking.admission import Admission
 from coord_core.machine.parking.parking import KeyQueues, Parking
+from coord_core.machine.parking.retaking import Retaking
 from coord_core.machine.parking.scheduler import JobQueues
 from coord_core.machine.session_cleanup import SessionCleanup
 from coord_core.machine.topics.topics import Topics
@@ -163,6 +164,7 @@ class Machine:
             **self._registry.operations,
             **Transactions(self._registry.operations, self._values, self._parking.scheduler.granted_for).operations,
             **self._admission.operations,
+            **Retaking(context, self._locks, self._semaphores).operations,
             Cancel: self._cancel_request,
             LimitWait: self._change_wait_timeout,
         }

@@ -1,13 +1,14 @@
 """Jobs: work that needs several locks, permits and rates at once, and is parked until it can have all of them (ADR 95).
 
-A job's *turn* is a delivery of its lot (`parking`), and claims the room for a short time.  Only `AcquireAll` grants anything.
+A job's *turn* is a delivery of its lot (`parking`), and claims the room for a short time.  Only `AcquireAll` starts a job.
 """
 
 import msgspec
 
 from coord_core.protocol.base import AnswerStruct, OperationStruct, Owner, QueryStruct, ResultStruct
 from coord_core.protocol.parking import GRACE_MS_DEFAULT
-from coord_core.types import FencingToken
+from coord_core.protocol.semaphores import PERMITS_MAX
+from coord_core.types import FencingToken, SessionId
 
 #: The kinds of needs.
 LOCK, PERMITS, RATE = "lock", "permits", "rate"
@@ -24,6 +25,10 @@ CLAIM_MS_DEFAULT = 2_000
 CLAIM_MS_MAX = 600_000
 #: A job that has a turn is granted a rate up to this long before the rate allows its start.
 DELAY_MS_MAX = 300
+#: Maximum number of lost sessions in one `Retake`.
+LOST_SESSIONS_MAX = 16
+#: `Retake` adds no holder to a semaphore that has this many.
+HOLDERS_MAX = 2 * PERMITS_MAX
 
 
 class Need(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -103,6 +108,38 @@ class AcquireAll(OperationStruct, frozen=True, tag=46):
         return [*paths, self.own_lock] if self.own_lock else paths
 
 
+class HeldPermits(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Permits that a job has got, with the token of that grant."""
+
+    path: str
+    amount: int
+    #: The limit of the semaphore, if it does not exist any more.
+    limit: int
+    token: FencingToken
+
+
+class Retake(OperationStruct, frozen=True, tag=56):
+    """Hold the permits of a running job again, even above their limits, after its session was lost.  Not for detached sessions.
+
+    Answers `AllGranted`, with a new token, or `Blocked` if the job has to stop.
+    """
+
+    #: The same as at the job's start.
+    owner: Owner
+    permits: tuple[HeldPermits, ...]
+    #: The sessions that may still have holds of the job.  These holds end.
+    lost: tuple[SessionId, ...]
+    #: As in `AcquireAll`.
+    own_lock: str = ""
+    checks_label: bool = False
+
+    @property
+    def held_paths(self) -> list[str]:
+        """The paths of the semaphores and the lock."""
+        paths = [held.path for held in self.permits]
+        return [*paths, self.own_lock] if self.own_lock else paths
+
+
 class AllGranted(ResultStruct, frozen=True, tag=44):
     """The attachment holds all locks and permits under this token, until it releases each of them or ends."""
 
@@ -115,7 +152,7 @@ class Blocked(ResultStruct, frozen=True, tag=45):
     """The job cannot start.  Expected, so not an error."""
 
     #: "done": it is done already.  "copy": a copy of it runs.  Neither is parked.  "full": a lock is held or closed, or a semaphore
-    #: lacks permits.  "paused".  "rate".  "parked": other jobs go first.
+    #: lacks permits.  "paused".  "rate".  "parked": other jobs go first.  For `Retake` also "revoked": an operator stops the job.
     reason: str
     #: What is in the way.
     path: str = ""

@@ -83,6 +83,7 @@ Operation = (
     | parking.CallNext
     | parking.Purge
     | jobs.AcquireAll
+    | jobs.Retake
     | jobs.Recheck
     | jobs.Expire
     | jobs.Pause
@@ -259,7 +260,7 @@ Holding = locks.Granted | semaphores.PermitsGranted | read_write.ReadWriteGrante
 Waiting = Acquiring | operations.AcquireFor | limiters.RateAcquire | barriers.BarrierWait
 #: Operations without a timeout, because they wait for another process, or because the caller must learn their result.  The caller
 #: waits until the response arrives or the session ends.
-Patient = remote_calls.WorkBegin | remote_calls.WorkAwait
+Patient = remote_calls.WorkBegin | remote_calls.WorkAwait | jobs.Retake
 #: Operations whose response can wait, up to `announce_ms`, until the subscribers have acknowledged the change.
 Announcing = groups.GroupJoin | groups.GroupUpdate | topics.TopicPublish
 

@@ -66,6 +66,7 @@ ROWS: dict[str, set[type]] = {
         read_write.ReadWriteAcquire,
         barriers.BarrierWait,
         jobs.AcquireAll,
+        jobs.Retake,
         jobs.Pause,
     },
     "write values, counters and topics, and consume topics as a group": {

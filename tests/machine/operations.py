@@ -17,7 +17,21 @@ from coord_core.protocol.base import Fence, Owner
 from coord_core.protocol.counters import CounterAdd, CounterSet
 from coord_core.protocol.elections import ElectionEnter, ElectionResign, ElectionTransfer
 from coord_core.protocol.groups import GroupJoin, GroupLeave, GroupRemove, GroupUpdate
-from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Blocked, Expire, Need, Pause, Recheck, Wait
+from coord_core.protocol.jobs import (
+    LOCK,
+    PERMITS,
+    RATE,
+    AcquireAll,
+    AllGranted,
+    Blocked,
+    Expire,
+    HeldPermits,
+    Need,
+    Pause,
+    Recheck,
+    Retake,
+    Wait,
+)
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
@@ -401,6 +415,19 @@ def _acquire_all(it: Everything) -> GeneratedRequest:
     return it.anyone(), AcquireAll(*names, it.owner(), needs, *flags, *copies, wait, draw.choice((0, 1_000, 100_000)))
 
 
+def _retake(it: Everything) -> GeneratedRequest:
+    """Return a request for the permits of a job that was granted.  Its session may have ended, or be the caller's own."""
+
+    def has_permits(job) -> bool:
+        return isinstance(job.answer, AllGranted) and any(need.kind == PERMITS for need in job.operation.needs)
+
+    granted = it.among(AcquireAll, has_permits)
+    job, token = granted.operation, granted.answer.token
+    permits = tuple(HeldPermits(need.path, need.amount, need.limit, token) for need in job.needs if need.kind == PERMITS)
+    lost = it.random.choice(((granted.process.session,), (granted.process.session,), ()))
+    return it.anyone(), Retake(job.owner, permits, lost, job.own_lock, job.checks_label)
+
+
 def _recheck(it: Everything) -> GeneratedRequest:
     return it.anyone(), Recheck(it.path("parking"), it.random.choice(("", *_JOB_KEYS)))
 
@@ -488,6 +515,7 @@ OPERATIONS: dict[type, Callable[[Everything], GeneratedRequest]] = {
     ParkingRelease: _parking_release,
     CallNext: _call_next,
     AcquireAll: _acquire_all,
+    Retake: _retake,
     Recheck: _recheck,
     Expire: _expire,
     Pause: _pause,

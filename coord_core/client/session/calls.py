@@ -35,7 +35,7 @@ from coord_core.errors import SESSION_LOST_TEXT, UNANSWERED_TEXT, Busy, CoordErr
 from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
 from coord_core.protocol.elections import ElectionEnter
-from coord_core.protocol.jobs import AcquireAll
+from coord_core.protocol.jobs import AcquireAll, Retake
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.messages import KeptAlive
 from coord_core.protocol.operations import AcquireFor, Cancel
@@ -170,7 +170,7 @@ class Calls:
         for request in self._open.values():
             if isinstance(request.body, LockAcquire | AcquireFor | ElectionEnter):
                 yield request.body.path
-            elif isinstance(request.body, AcquireAll):
+            elif isinstance(request.body, AcquireAll | Retake):
                 yield from request.body.held_paths
 
     # --- sending ------------------------------------------------------------------------------------------------------------------

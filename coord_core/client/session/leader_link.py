@@ -144,6 +144,7 @@ class LeaderLink:
         self.cluster_id = config.cluster_id
         #: The protocol records that the node's state machine supports, according to its handshake response.
         self.known = TABLE.known_at(FIRST)
+        self._welcomed_version = FIRST
         # The last leader that a node has named; empty if there is none, or if it has said that it does not lead.
         self._leader = ""
         #: Why the last node was left, or why the cluster does not serve clients.
@@ -339,6 +340,7 @@ class LeaderLink:
         self.set_outage_reason(welcome.stopped_by)
         self.cluster_id = welcome.cluster_id
         self.known = TABLE.known_at(welcome.machine_version)
+        self._welcomed_version = welcome.machine_version
         self.learn(welcome.members)
         if not leads(welcome, self.address):
             return False
@@ -362,6 +364,12 @@ class LeaderLink:
         If the request uses such a field, it stays as it is, and the leader refuses it.
         """
         return self.known.plain(body) if self.known.is_enough_for(body) else body
+
+    @property
+    def machine_version(self) -> int:
+        """The cluster's machine version.  Nodes don't announce a rise, but it follows when all members report a newer one."""
+        reported = min((member.machine_version for member in self.members), default=FIRST)
+        return max(self._welcomed_version, reported)
 
     def learn(self, members: tuple[Member, ...]) -> None:
         """Store the members of the cluster, as the node lists them."""

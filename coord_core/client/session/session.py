@@ -159,6 +159,9 @@ class ClientSession:
         self.losses = 0
         #: Returns whether the application holds something other than grants under the session, such as a leadership.
         self.holds_more: Callable[[], bool] = lambda: False
+        #: Whether to close the session, or this process's part of it, on the cluster when its lease has run out.  False: work goes
+        #: on under its grants, and the application closes it.
+        self.closes_when_lost = True
         # The error for new calls, once the client is closed or cannot open another session.
         self._over: LostError | None = None
         self._old_sessions = OldSessions(self._calls.new_id)
@@ -427,6 +430,11 @@ class ClientSession:
     def members(self) -> tuple[Member, ...]:
         """The nodes of the cluster, from the last node that answered; empty before."""
         return self._link.members
+
+    @property
+    def machine_version(self) -> int:
+        """See `LeaderLink.machine_version`."""
+        return self._link.machine_version
 
     @property
     def last_error(self) -> LastConnectError:
@@ -740,7 +748,8 @@ class ClientSession:
         return f"{message} ({self.why_refused})" if self.why_refused else message
 
     def _on_lease_expired(self) -> None:
-        self._end_session(SessionExpired(self.why_lease_ended(self.now_ms), by=BY_LEASE), SessionState.LOST, remotely=True)
+        error = SessionExpired(self.why_lease_ended(self.now_ms), by=BY_LEASE)
+        self._end_session(error, SessionState.LOST, remotely=self.closes_when_lost)
 
     def _on_session_lost(self, request: Request, failed: Failed) -> None:
         """The cluster says that the session, or this process's part of it, is lost."""

@@ -231,6 +231,19 @@ class Locks(Claims[Lock]):
             lock.waiters.move_to_end(places[0] if places else claim, last=False)
         return None
 
+    def take_over(self, claim: Claim) -> None:
+        """Grant a lock that is free, or whose holder is the same job under a lost session.  The caller has checked that."""
+        lock = self._names.find(claim.path, Lock)
+        if lock is None:
+            self._names.add(claim.path, Lock(claim))
+        else:
+            assert isinstance(lock, Lock)
+            assert lock.holder is not None
+            self._record_last_holder(lock, lock.holder, "replaced")
+            take(self._held, lock.holder.attachment.id, lock.holder.request)
+            lock.holder = claim
+        self._grant(claim)
+
     def _is_abandoned(self, holder: Claim, predecessor: DetachedState) -> bool:
         """Whether no process of a lower attempt can still consider itself the holder."""
         return not predecessor.is_attended and not self._former_lease_left_ms(holder)

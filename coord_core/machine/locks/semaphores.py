@@ -7,7 +7,8 @@ Rules:
   Later, only `SemaphoreSetLimit` changes it, and requests with `adjusts`.
 - A token is the index of the entry with the request.  The index of the grant would not be unique, because one entry can grant
   several.  After a loss of writes, a waiter gets another one (`lost_writes`).
-- If the limit becomes lower than the number of taken permits, the holders keep theirs.
+- If the limit becomes lower than the number of taken permits, the holders keep theirs.  A job that has lost its
+  session also gets its permits back above the limit (`retaking`).
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -177,6 +178,23 @@ class Semaphores(Claims[Semaphore]):
         if isinstance(semaphore, Semaphore) and not semaphore.is_set and limit != semaphore.limit:
             semaphore.limit = limit
             self._serve_waiters(path, semaphore)
+
+    def grant_above_limit(self, claim: Claim, limit: int, *, replaces: Claim | None) -> None:
+        """Grant permits at once, whatever is taken and whoever waits.  The caller has checked the path.
+
+        `limit`: that of a new semaphore.  `replaces`: a holder whose permits end.
+        """
+        semaphore = self._names.find(claim.path, self.named)
+        if semaphore is None:
+            semaphore = self.named(limit)
+            self._names.add(claim.path, semaphore)
+        assert isinstance(semaphore, Semaphore)
+        claim.token = FencingToken(self._entry.index)
+        self._grant(semaphore, claim)
+        if replaces is not None:
+            claim.since_ms = replaces.since_ms
+            self._release_claim(semaphore, replaces)
+        self._serve_waiters(claim.path, semaphore)
 
     def _inherit_permits(self, semaphore: Semaphore, claim: Claim, wait_ms: int | None) -> Claim | None:
         """Transfer the claim of an earlier process to this request, and return it.  None: there is none with as many permits."""

@@ -4,7 +4,7 @@
 - `key_queues`: the data.  `parking_tables`: creates, counts and removes it.
 - `waiting_queues`: finds the queues that a grant or a release affects.
 - Jobs, which have several needs: `admission` starts or parks them, and `scheduler` gives them turns.  `jobs`, `rooms` and
-  `lock_order` have their data.
+  `lock_order` have their data.  `retaking` counts a running job again after the loss of its session.
 
 The terms for jobs (ADR 95 has an example):
 

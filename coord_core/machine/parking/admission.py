@@ -1,7 +1,7 @@
 """`AcquireAll`: grants all needs of a job, or says what is in the way and parks it.  `scheduler` gives parked jobs their turns.
 
 Rules:
-- Only this grants locks and permits to jobs, and charges their rates.  It checks the real locks, semaphores and rate limiters, so
+- Only this starts jobs: it grants their needs, and charges their rates.  It checks the real locks, semaphores and rate limiters, so
   turns and claims decide only about the order, and no rule of `scheduler` can exceed a limit.
 - Only real holders make a need "full".  So a task that skips at a full limit still waits for a claim, a rate or a pause.
 - A job that has a turn gives way only to firm claims.  A new job also gives way to all claims, to the lines, to its own queue,
@@ -268,7 +268,7 @@ class Admission:
                 self._limiters.charge(need.path, self._rooms.bucket(need), need.amount, answer.delay_ms)
             else:
                 acquire = _acquire_of(need, operation.owner)
-                granted = self._acquire[type(acquire)](attachment, _request_of_part(request, part), acquire)
+                granted = self._acquire[type(acquire)](attachment, request_of_part(request, part), acquire)
                 assert not isinstance(granted, Failed | NotGranted | None), "it has capacity, and its path was checked"
         if operation.queued is not None:
             self._values.delete(ValueDelete(*operation.queued))
@@ -283,7 +283,7 @@ class Admission:
         # A `Cancel` that is sent again can acknowledge the answer, which is forgotten then.
         if type(attachment.window.answers.get(request)) is AllGranted or request not in attachment.window.answers:
             for part in range(1, NEEDS_MAX + 1):  # The first need is held like that of any other request.
-                number = _request_of_part(request, part)
+                number = request_of_part(request, part)
                 if not self._locks.withdraw(attachment, number, answer):
                     self._semaphores.withdraw(attachment, number, answer)
             attachment.window.settle(request, answer)
@@ -435,7 +435,7 @@ def _acquire_of(need: Need, owner: Owner) -> LockAcquire | SemaphoreAcquire:
     return LockAcquire(need.path, 0, owner) if need.kind == LOCK else SemaphoreAcquire(need.path, 0, owner, need.amount, need.limit)
 
 
-def _request_of_part(request: RequestNumber, part: int) -> RequestNumber:
+def request_of_part(request: RequestNumber, part: int) -> RequestNumber:
     """Return the number under which a request holds one of its needs.  Each needs its own, and no client uses negative ones."""
     return RequestNumber(-(request * (NEEDS_MAX + 1) + part)) if part else request
 

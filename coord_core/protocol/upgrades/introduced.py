@@ -253,6 +253,8 @@ Need ignores_group
 """
 
 _VERSION_7 = """
+Retake owner permits lost own_lock checks_label
+HeldPermits path amount limit token
 """
 
 INTRODUCED: Mapping[int, str] = {

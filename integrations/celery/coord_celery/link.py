@@ -268,6 +268,9 @@ class PoolChildConnection:
         self._session = 0
         #: One for each run or step in this process that must be stopped if its lock is lost.  The slot has the strongest of them.
         self._fences: list[LeaseFence] = []
+        #: For each run with the fence `RETAKE`: the session that has its permits.
+        self._permits: dict[object, int] = {}
+        self._counting = RLock()
         self._opening = threading.Lock()
         self._claiming = threading.Lock()
 
@@ -291,12 +294,20 @@ class PoolChildConnection:
             return None
         self._fences.append(fence)
         self._write_fence()
-        return partial(self._stop_process, fence)
+        return partial(self._stop_process, LeaseFence.ABORT if fence is LeaseFence.RETAKE else fence)
 
     def remove_fence(self, fence: LeaseFence) -> None:
         if fence:
             self._fences.remove(fence)
             self._write_fence()
+
+    def set_permits_session(self, run: object, session_id: int) -> None:
+        """Tell the main process which session has the permits of a run with the fence `RETAKE`.  0: the run has ended."""
+        with self._counting:
+            self._permits[run] = session_id
+            if not session_id:
+                del self._permits[run]
+            self.slot().set_permits_session(min(self._permits.values(), default=0))
 
     def set_deadline(self, deadline_ns: int) -> None:
         """Let the fence stop this process at this time (`boottime_ns`), even if the worker's session is still valid.  0: never."""

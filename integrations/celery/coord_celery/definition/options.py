@@ -60,7 +60,8 @@ class GuardOptions:
     #: What to do if the worker cannot renew its session.  "abort": kill the pool process before the lock expires.  "raise": raise
     #: LockLost in the task.  "ignore": let the task continue.  The pools threads and solo always let it continue, and so do gevent
     #: and eventlet with "abort".
-    on_lost: str = "abort"
+    #: None: "abort", but a task that holds only permits of limits above 1 goes on, and takes them again.
+    on_lost: str | None = None
     #: What to do if coord does not answer: (at publish "raise" or "send", at run "retry" or "fail").
     on_unavailable: tuple[str, str] = ("raise", "retry")
     #: Locks, limits and rates that the task shares with other tasks.  It runs when it has all of them.
@@ -175,7 +176,8 @@ class GuardOptions:
 
     def _faults(self) -> Iterable[str]:
         """Yield a message for each invalid value."""
-        yield from _choice_errors("on_lost", self.on_lost, ON_LOST)
+        if self.on_lost is not None:
+            yield from _choice_errors("on_lost", self.on_lost, ON_LOST)
         yield from _on_unavailable_errors(self.on_unavailable)
         yield from _limits_errors(self.limits)
         if self.wait_timeout is not None:

@@ -84,17 +84,25 @@ class _Slot(IntEnum):
     RUN_NUMBER = 6
     #: The `StopCause` for which coord has killed the child.
     KILL_CAUSE = 7
-    LENGTH = 8
+    #: The oldest session that has permits of a run with the fence `RETAKE` (`worker/lost_sessions.py`).  0: none.
+    PERMITS_SESSION = 8
+    LENGTH = 9
 
 
 class LeaseFence(IntEnum):
     """What to do with a child that still holds a lock when the lease is about to end.  Stronger actions have greater values."""
 
     NONE = 0
+    #: Let the task go on, and take its permits again (`running/retaking.py`).  If they are taken away, stop it as with ABORT.
+    RETAKE = 1
     #: Send a signal whose handler raises LockLost in the task.
-    RAISE = 1
+    RAISE = 2
     #: Kill the child with SIGKILL.
-    ABORT = 2
+    ABORT = 3
+
+    @property
+    def stops_at_lease_end(self) -> bool:
+        return self >= LeaseFence.RAISE
 
 
 class StopCause(IntEnum):
@@ -304,6 +312,10 @@ class Slot:
     def kill_cause(self) -> StopCause:
         return StopCause(self._words[_Slot.KILL_CAUSE])
 
+    @property
+    def permits_session(self) -> int:
+        return self._words[_Slot.PERMITS_SESSION]
+
     def occupy(self, pid: int) -> None:
         """Child: claim the slot.  The pid is written last, because it marks the slot as claimed."""
         for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE, _Slot.DEADLINE_NS, _Slot.KILL_CAUSE):
@@ -329,6 +341,10 @@ class Slot:
         """Child: set it before the run can start a program, and 0 at its end."""
         self._words[_Slot.RUN_NUMBER] = number
 
+    def set_permits_session(self, session: int) -> None:
+        """Child: set it before the body of a run with the fence `RETAKE`, and 0 when no such run is left."""
+        self._words[_Slot.PERMITS_SESSION] = session
+
     def set_kill_cause(self, cause: StopCause) -> None:
         """Any process: write why it is about to kill the child.  The first cause stays."""
         if self.kill_cause is StopCause.NONE:
@@ -338,6 +354,7 @@ class Slot:
         """Main process: free the slot, when the child is dead and its locks are released."""
         self._words[_Slot.FENCE] = 0
         self._words[_Slot.RUN_NUMBER] = 0
+        self._words[_Slot.PERMITS_SESSION] = 0
         self._words[_Slot.PID] = 0
 
     def fence_at_ns(self, lease: WorkerLease) -> int:

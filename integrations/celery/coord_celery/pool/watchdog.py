@@ -49,7 +49,7 @@ def enforce(shared_state: SharedState, now_ns: int) -> list[Slot]:
     stopped = []
     for slot in shared_state.occupied():
         fence = slot.fence
-        if not fence:
+        if not fence.stops_at_lease_end:
             continue
         # Read the lease after the slot's fence.  Otherwise a child that has just locked under a new session could be stopped for
         # the old lease.
@@ -59,6 +59,13 @@ def enforce(shared_state: SharedState, now_ns: int) -> list[Slot]:
         if _stop(slot, fence, slot.cause_of_fence(lease)):
             stopped.append(slot)
     return stopped
+
+
+def stop_holders_of_permits(shared_state: SharedState, session: int) -> None:
+    """Kill the children that would outlast the lease of a session, because it has ended before its lease."""
+    for slot in shared_state.occupied():
+        if slot.fence is LeaseFence.RETAKE and slot.session == session:
+            _stop(slot, LeaseFence.ABORT, StopCause.SESSION_ENDED)
 
 
 def _stop(slot: Slot, fence: LeaseFence, cause: StopCause) -> bool:

@@ -40,7 +40,7 @@ from coord_celery.pool import arrival_order
 from coord_celery.pool.deferred_acks import is_unacknowledged
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_for_message
-from coord_celery.running import interruptions, results
+from coord_celery.running import interruptions, results, retaking
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.task_message import TaskMessage, publish_again
@@ -86,6 +86,7 @@ def _start(run: Run) -> None:
     acknowledge(run)
     if run.options._is_over_at_start:
         release_at_start(run)
+    retaking.start(run)
     results.store_started(run)
     if run.before_start is not None:
         run.before_start()
@@ -175,7 +176,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     if is_finished and not _may_be_requeued(run, result):
         id_to_record = _message_id_to_record(run)
     id_in_release = None
-    if run.lock in run.held:  # the release of the lock can record the id, which saves a request
+    if run.lock in run.held and not retaking.is_pending(run):  # the release of the lock can record the id, which saves a request
         id_in_release = id_to_record
         id_to_record = None
 
@@ -285,6 +286,8 @@ def release_locks(
     `cooldown`: for how many seconds its own lock stays closed.  `only_own`: keep the shared limits.
     `wait`: return only when the cluster has confirmed the release.  Otherwise the client logs errors.
     """
+    if run.end_retaking is not None:
+        run.end_retaking()
     own = [part for part in run.held if part is run.lock]
     shared = [part for part in run.held if part not in own]
     shared.sort(key=partial(_place_in_limits, run))
@@ -315,6 +318,8 @@ def _send_release(run: Run, parts: list[Part], message_id: str | None, *, cooldo
     except errors.OutcomeUnknown as error:
         logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, error)
     except errors.CoordError as error:
+        if retaking.is_pending(run):
+            return
         logger.error("the lock of %s (key %r) was lost before the task ended: %s", run.task.name, run.key, error)
 
 

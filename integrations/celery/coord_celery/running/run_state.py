@@ -2,11 +2,10 @@
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from functools import partial
 from typing import Any, ClassVar, Protocol, Self
 
 from coord_celery.copies import can_have_copies, may_have_lost_connection, message_id_to_run, message_lock_path
@@ -16,16 +15,16 @@ from coord_celery.definition.needs import Demand, Use, demand_of
 from coord_celery.definition.options import Call, GuardOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
-from coord_celery.link import AppLink, ProcessConnection
+from coord_celery.link import AppLink, ProcessConnection, ProducerConnection
 from coord_celery.messages import ATTEMPT_HEADER, FUNCTION_ERRORS_HEADER, ParkedHeader, Reservation, WindowHeader, message_id_of
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.pool.shared_state import LeaseFence, Slot
 from coord_celery.running.decide import RUN, Action, Outcome
 from coord_celery.stamps import WorkflowRun, stamp_in
 from coord_celery.task_message import queue_of
-from coord_core import Grant, errors
-from coord_core.client.jobs import Part
-from coord_core.protocol.jobs import RATE, Need
+from coord_core import Grant, SessionView, errors
+from coord_core.client.jobs import Jobs, Part
+from coord_core.protocol.jobs import PERMITS, RATE, Need
 from coord_core.protocol.locks import LockBroken
 
 logger = logging.getLogger("coord.celery")
@@ -123,6 +122,14 @@ class Run:
     #: The fencing token that the run had when it ended.  Threads that outlive the run keep using this token, so that external
     #: stores can refuse their writes.
     ended_with: int | None = None
+    #: The fencing token at the start of a run that may take its permits again.  Its new grants have other tokens.
+    started_with: int | None = None
+    #: Call it before the release: afterwards, no other thread replaces `held` (`retaking.py`).
+    end_retaking: Callable[[], None] | None = None
+    #: Why `stop` was called.
+    stop_reason: str = ""
+    #: Stops the run at once, on any thread.  None: it has no fence, or its pool cannot do that.
+    _enforce: Callable[[], None] | None = field(default=None, init=False)
     #: Unregisters the callback `_on_lock_broken`.
     _stop_listening: Callable[[], None] | None = field(default=None, init=False)
 
@@ -283,7 +290,7 @@ class Run:
     @property
     def token(self) -> int | None:
         """The greatest fencing token.  Each later holder of one of the run's locks has a greater one."""
-        return max((grant.token for grant in self.grants), default=self.ended_with)
+        return self.started_with or max((grant.token for grant in self.grants), default=self.ended_with)
 
     def is_own(self, need: Need) -> bool:
         """Whether the need is the lock or the permit of the run's own key, and not a shared limit."""
@@ -332,7 +339,7 @@ class Run:
             raise LockLost(self.key, reason="this run has ended")
         try:
             for grant in grants:
-                grant.check()
+                self._check_grant(grant)
             if stamp := stamp_in(vars(self.request)):
                 WorkflowRun.parse(stamp).check(self.task._coord_link.client())
         except LockLost, CoordUnavailable:
@@ -342,23 +349,77 @@ class Run:
         except errors.CoordError as error:
             raise LockLost(self.key, reason=str(error)) from error
 
+    def _check_grant(self, grant: Grant) -> None:
+        """For a run that goes on in an outage, only an operator's action is an error."""
+        if self.fence is not LeaseFence.RETAKE:
+            grant.check()
+            return
+        if self.stop_reason:
+            raise LockLost(self.key, reason=self.stop_reason)
+        try:
+            grant.check()
+        except errors.RetryableError:
+            pass
+        except errors.CoordError:
+            if grant.is_held_locally() or grant.broken() is not None:
+                raise
+
     def add_fence(self) -> None:
         """Have this run stopped when the lease ends, as `on_lost` says, unless it needs only rates.  Call it before the request."""
         if self.fence or all(need.kind == RATE for need in self.demand.needs):
             return
 
-        connection = self.connection = self.task._coord_link.connection()
-        session = connection.client().session  # a fence applies to the session that the process is attached to
-        fence = self.fence = _FENCES[self.options.on_lost]
-        enforce = connection.add_fence(fence, self.key)
-        if enforce is not None:
-            self._stop_listening = session.on_lock_broken(partial(self._on_lock_broken, enforce))
+        self.connection = self.task._coord_link.connection()
+        jobs = Jobs(self.connection.client())  # a fence applies to the session that the process is attached to
+        self._set_fence(self._fence_for(self.demand.needs, jobs), jobs)
 
-    def _on_lock_broken(self, enforce: Callable[[], None], broken: LockBroken) -> None:
+    def choose_fence(self) -> None:
+        """Before the body: change the fence if the run has released its own lock, or has learned more about the cluster."""
+        parts = self.held or self.borrowed
+        if not parts:
+            return
+        jobs = Jobs.of(parts[0])
+        paths = {grant.path for grant in self.grants}
+        fence = self._fence_for([need for need in self.demand.needs if need.path in paths], jobs)
+        if fence is not self.fence:
+            self.remove_fence()
+            self._set_fence(fence, jobs)
+
+    def _fence_for(self, needs: Sequence[Need], jobs: Jobs) -> LeaseFence:
+        """By default, a run goes on if each of its needs leaves room for other runs.  The lock of its message is no need."""
+        if self.options.on_lost is not None:
+            return _FENCES[self.options.on_lost]
+        held = [need for need in needs if need.kind != RATE]
+        if not held or not all(need.kind == PERMITS and need.amount < need.limit for need in held):
+            return LeaseFence.ABORT
+        if isinstance(self.connection, ProducerConnection) or not jobs.can_retake:
+            return LeaseFence.ABORT
+        return LeaseFence.RETAKE
+
+    def _set_fence(self, fence: LeaseFence, jobs: Jobs) -> None:
+        assert self.connection is not None
+        self.fence = fence
+        self._enforce = self.connection.add_fence(fence, self.key)
+        self.listen_for_breaks(jobs.session)
+
+    def listen_for_breaks(self, session: SessionView) -> None:
+        """Stop the run if an operator breaks a lock that it holds under this session."""
+        if self._stop_listening is not None:
+            self._stop_listening()
+        if self._enforce is not None:
+            self._stop_listening = session.on_lock_broken(self._on_lock_broken)
+
+    def _on_lock_broken(self, broken: LockBroken) -> None:
         """Treat a break of this run's lock like the end of its lease."""
-        if self.fence and any(grant.broken() == broken for grant in self.grants):
-            logger.error("Task %s[%s] is stopped: %s", self.task.name, self.task_id, broken.describe())
-            enforce()
+        if any(grant.broken() == broken for grant in self.grants):
+            self.stop(broken.describe())
+
+    def stop(self, reason: str) -> None:
+        """Stop the run as its fence says.  Any thread may call it."""
+        self.stop_reason = reason
+        if self.fence and self._enforce is not None:
+            logger.error("Task %s[%s] is stopped: %s", self.task.name, self.task_id, reason)
+            self._enforce()
 
     def remove_fence(self) -> None:
         """Let this run continue when the lease ends."""

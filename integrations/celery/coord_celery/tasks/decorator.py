@@ -38,7 +38,7 @@ def singleton_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]]
     debounce: Seconds = 0,
     max_wait: Seconds | None = None,
     limits: Sequence[Limit] = (),
-    on_lost: str = "abort",
+    on_lost: str | None = None,
     on_unavailable: tuple[str, str] = ("raise", "retry"),
     bind: Bind = False,  # type: ignore[assignment]
     **celery_task_options: Any,
@@ -90,7 +90,7 @@ def limited_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]](
     on_full: str = "wait",
     max_waiting: int | None = None,
     wait_timeout: Seconds | None = None,
-    on_lost: str = "abort",
+    on_lost: str | None = None,
     on_unavailable: tuple[str, str] = ("raise", "retry"),
     bind: Bind = False,  # type: ignore[assignment]
     **celery_task_options: Any,

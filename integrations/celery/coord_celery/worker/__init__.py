@@ -1,5 +1,6 @@
 """What a worker's main process does for its tasks.
 
 - `session`, `greenlet_session`: keep the worker's session.  `membership`: joins the group of the app's workers.
+- `lost_sessions`: closes a lost session when the runs that go on have their permits again.
 - `child_monitor`, `exits`: watch the pool processes.  `stopped_tasks`: says why coord has killed one.
 """

@@ -15,6 +15,7 @@ from coord_celery.link import NO_SESSION, SESSION_WAIT_S
 from coord_celery.pool.shared_state import LeaseFence, SharedState
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
+from coord_celery.worker.lost_sessions import LostSessions
 from coord_core import Client, errors
 
 logger = logging.getLogger("coord.celery")
@@ -58,6 +59,7 @@ class WorkerSession:
         self._has_warned = False
         #: An item for each task that holds or requests a lock in this process.
         self._fences: list[LeaseFence] = []
+        self._lost_sessions = LostSessions(shared_state)
         self._thread = threading.Thread(target=self._run, name="coord-session", daemon=True)
 
     def start(self) -> None:
@@ -109,6 +111,9 @@ class WorkerSession:
     def remove_fence(self, fence: LeaseFence) -> None:
         self._fences.remove(fence)
 
+    def set_permits_session(self, run: object, session_id: int) -> None:
+        self._lost_sessions.set_permits_session(run, session_id)
+
     def acknowledge(self, delivery: str) -> None:
         acknowledge_soon(delivery, self._hub)
 
@@ -126,6 +131,7 @@ class WorkerSession:
             self._changed.clear()
             client.session.on_state_change(lambda *_: self._changed.set())
             session_id = self._session_id
+            self._lost_sessions.on_open(client, session_id)
             self._client = client
             self._last_logged_error = ("", 0.0)
             self.on_open(client)
@@ -138,6 +144,7 @@ class WorkerSession:
                     " and the next session waits for that",
                     session_id,
                 )
+                self._lost_sessions.on_lost(client, session_id)
                 self._raise_lost()
                 self._wait_until_lock_holders_stopped()
                 threading.Thread(target=self._close_after_tasks, args=(client, session_id), name="coord-close", daemon=True).start()
@@ -159,7 +166,7 @@ class WorkerSession:
         client = Client(self.settings.cluster)
         for _ in range(_WAITS_PER_CLIENT_MAX):
             try:
-                client.wait_connected(timeout=_OPEN_TIMEOUT_S)
+                client.wait_connected(timeout=self._open_timeout_s())
             except errors.CoordError as error:
                 self._log_connect_error(error.message)
                 # While its nodes report an outage, keep the client, which has backed off.  Otherwise the cluster may have been
@@ -171,6 +178,12 @@ class WorkerSession:
         self._close(client)
         self._changed.wait(_RETRY_S)
         return None
+
+    def _open_timeout_s(self) -> float:
+        """Each wait ends the client's backoff.  Runs that go on need the new session before the lost one expires."""
+        if self._lost_sessions.has_permits_outside(0):
+            return min(_OPEN_TIMEOUT_S, max(_RETRY_S, self.settings.cluster.ttl_ms / 3000))
+        return _OPEN_TIMEOUT_S
 
     def _log_connect_error(self, reason: str) -> None:
         logged, at = self._last_logged_error
@@ -219,5 +232,7 @@ class WorkerSession:
 
     def _wait_until_lock_holders_stopped(self) -> None:
         """Wait until the children of the old session have been stopped, before a new session is opened."""
-        while self._shared_state is not None and not self._stopping and any(slot.fence for slot in self._shared_state.occupied()):
+        while self._shared_state is not None and not self._stopping:
+            if not any(slot.fence.stops_at_lease_end for slot in self._shared_state.occupied()):
+                return
             time.sleep(_POLL_S)
