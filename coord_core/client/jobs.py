@@ -21,7 +21,7 @@ from coord_core.client.resources.lock_handle import RELEASE_ERRORS, AsyncGrant, 
 from coord_core.client.session.session import BY_LEASE, SessionState
 from coord_core.client.view import SessionView
 from coord_core.errors import LockLost
-from coord_core.protocol.base import Owner
+from coord_core.protocol.base import Moment, Owner
 from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.jobs import (
     LABELS_MAX,
@@ -196,17 +196,27 @@ class Jobs:
 
     async def _undo(self, taken: Taken | Blocked) -> None:
         if isinstance(taken, Taken):
-            await self._release(taken.parts, 0, None, wait=False)
+            await self._release(taken.parts, 0, None, None, wait=False)
 
-    def release(self, parts: Sequence[Part], *, quarantine: float = 0, done: tuple[str, float] | None = None, wait: bool) -> None:
+    def release(
+        self,
+        parts: Sequence[Part],
+        *,
+        quarantine: float = 0,
+        done: tuple[str, float] | None = None,
+        served: Moment | None = None,
+        wait: bool,
+    ) -> None:
         """Release what is still held of these parts, even if the caller is interrupted.  Raises as `DistributedLock.release` does.
 
-        The first part is released with a quarantine if it is a lock, and with the path and the TTL of the job's mark.
+        The first part is released with `quarantine` and `served` if it is a lock, and with the path and the TTL of the job's mark.
         """
         quarantine_ms = arguments.closed_ms("quarantine", quarantine)
-        self._client.run(partial(self._release, parts, quarantine_ms, done, wait=wait), finish=True, wait=wait)
+        self._client.run(partial(self._release, parts, quarantine_ms, done, served, wait=wait), finish=True, wait=wait)
 
-    async def _release(self, parts: Sequence[Part], quarantine_ms: int, done: tuple[str, float] | None, *, wait: bool) -> None:
+    async def _release(
+        self, parts: Sequence[Part], quarantine_ms: int, done: tuple[str, float] | None, served: Moment | None, *, wait: bool
+    ) -> None:
         driver, answers, lost = self._core.driver(), [], None
         for part in _in_release_order(parts):
             grant, path = part.grant, self._core.full_path(part.grant.path)
@@ -216,7 +226,7 @@ class Jobs:
             elif self._needs_release(path, grant.token):
                 is_first = part is parts[0]
                 release: Any = (
-                    LockRelease(path, grant.token, quarantine_ms * is_first)
+                    LockRelease(path, grant.token, quarantine_ms * is_first, served if is_first else None)
                     if part.is_lock
                     else SemaphoreRelease(path, grant.token)
                 )

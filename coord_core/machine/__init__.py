@@ -76,6 +76,7 @@ Limits (constants of `bounds` and of `coord_core.protocol`).  A request that wou
 Other limits refuse no request, but drop or postpone something:
 
 - The last two rows drop old records.  A subscriber that has not read them gets the current state.
+- The last finished run is remembered for LAST_RUNS_KEPT (10,000) locks or more.  A job has at most MOMENTS_MAX (4) moments.
 - A session with NOTICES_MAX (1,000) revocations gets no notice of further breaks and transfers that don't wait.
 - An entry fires at most TIMERS_FIRED_MAX (1,000) timers.  The next entries fire the rest.  A job's timer counts as several.
 - An entry changes about ENTRY_WORK_MAX (2,000) items besides those that its command names.  Later entries do the rest.

@@ -55,6 +55,7 @@ from coord_core.machine.groups.groups import Groups
 from coord_core.machine.listings import list_locks, list_sessions
 from coord_core.machine.locks.barriers import Barriers
 from coord_core.machine.locks.claims import Claims
+from coord_core.machine.locks.last_runs import LAST_RUN
 from coord_core.machine.locks.limiters import Limiters
 from coord_core.machine.locks.locks import Locks
 from coord_core.machine.locks.read_write import ReadWriteLocks
@@ -375,6 +376,7 @@ class Machine:
         contents = capacities["value_bytes"].used + capacities["path_bytes"].used + self._streams.ring_bytes
         small_rows = capacities["paths"].used + self._published.count
         large_rows = self.session_count() + sum(self.waiters_by_kind().values()) + self._parking.tables.pieces
+        large_rows += len(self._locks.last_runs.newer) + len(self._locks.last_runs.older)
         return contents + 24 * small_rows + 128 * large_rows
 
     def capacities(self) -> Mapping[str, Capacity]:
@@ -403,7 +405,8 @@ class Machine:
         state = (entry.version, entry.index, entry.time_ms, self._timers.state(), self._sessions.state())
         resources = [resource.state() for resource in self._registry.resources]
         lost = () if entry.lost_writes == NOTHING_LOST else (entry.lost_writes,)
-        return sha256(_canonical_encoder.encode((state, resources, *lost, *self.access.rows()))).digest()
+        runs = self._locks.last_runs.state()
+        return sha256(_canonical_encoder.encode((state, resources, *lost, *self.access.rows(), *runs))).digest()
 
     # --- snapshots ---------------------------------------------------------------------------------------------------------------
 
@@ -416,7 +419,7 @@ class Machine:
         self._snapshots += 1
         writer = ChunkWriter(header, chunk_bytes)
         snapshot = Snapshot(self._snapshots, header.index, writer, self._sessions, self._names, self._registry, self._streams)
-        snapshot.add_rows(self.access.rows())
+        snapshot.add_rows(self._locks.last_runs.rows() + self.access.rows())
         entry.snapshot = self._names.snapshot = snapshot
         return snapshot
 
@@ -431,6 +434,7 @@ class Machine:
         restore.add_section(RECORD, self._streams.restore_records)
         restore.add_section(ACCESS_HEADER, self.access.restore_header)
         restore.add_section(ACCESS_ENTRY, self.access.restore_entries)
+        restore.add_section(LAST_RUN, self._locks.last_runs.restore)
         return restore
 
     def restored(self) -> None:

@@ -47,6 +47,8 @@ def tear_down(machine: Machine, budget: int) -> bool:
         machine._parking.tables.by_path,
         machine._locks._last_holders.newer,
         machine._locks._last_holders.older,
+        machine._locks.last_runs.newer,
+        machine._locks.last_runs.older,
         machine.logs,
         streams._of_attachment,
         streams.by_name,

@@ -42,6 +42,16 @@ class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     token: FencingToken
 
 
+class Moment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A point in time, by the clocks of a client's machine.  All times are in microseconds."""
+
+    #: An id of the clock that has counted `clock_us` since the machine's start.  0: unknown.
+    clock: int
+    clock_us: int
+    #: The Unix time.  It counts only between moments of different clocks.
+    wall_us: int
+
+
 class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The process that sends a request.  Information for people: nothing depends on it."""
 

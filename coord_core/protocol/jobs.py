@@ -5,7 +5,7 @@ A job's *turn* is a delivery of its lot (`parking`), and claims the room for a s
 
 import msgspec
 
-from coord_core.protocol.base import AnswerStruct, OperationStruct, Owner, QueryStruct, ResultStruct
+from coord_core.protocol.base import AnswerStruct, Moment, OperationStruct, Owner, QueryStruct, ResultStruct
 from coord_core.protocol.parking import GRACE_MS_DEFAULT
 from coord_core.protocol.semaphores import PERMITS_MAX
 from coord_core.types import FencingToken, SessionId
@@ -29,6 +29,10 @@ DELAY_MS_MAX = 300
 LOST_SESSIONS_MAX = 16
 #: `Retake` adds no holder to a semaphore that has this many.
 HOLDERS_MAX = 2 * PERMITS_MAX
+#: Maximum number of moments in `AcquireAll.called`.
+MOMENTS_MAX = 4
+#: By how much the wall clocks of two moments may differ, in microseconds.
+SKEW_US_MAX = 1_000_000
 
 
 class Need(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -100,6 +104,9 @@ class AcquireAll(OperationStruct, frozen=True, tag=46):
     wait: Wait | None = None
     #: For how long the caller can sleep if its turn has come too early for a rate: see `Blocked.sleep_ms`.
     sleep_ms_max: int = 0
+    #: Moments by each of which the job had been called.  It is refused if one of them is before `LockRelease.served` of the last
+    #: run under its first need.
+    called: tuple[Moment, ...] = ()
 
     @property
     def held_paths(self) -> list[str]:
@@ -151,12 +158,14 @@ class AllGranted(ResultStruct, frozen=True, tag=44):
 class Blocked(ResultStruct, frozen=True, tag=45):
     """The job cannot start.  Expected, so not an error."""
 
-    #: "done": it is done already.  "copy": a copy of it runs.  Neither is parked.  "full": a lock is held or closed, or a semaphore
-    #: lacks permits.  "paused".  "rate".  "parked": other jobs go first.  For `Retake` also "revoked": an operator stops the job.
+    #: "done": it is done already.  "served": another job has done its work.  "copy": a copy of it runs.  None of these is parked.
+    #: "full": a lock is held or closed, or a semaphore lacks permits.  "paused".  "rate".  "parked": other jobs go first.
+    #: For `Retake` also "revoked": an operator stops the job.
     reason: str
     #: What is in the way.
     path: str = ""
     #: For "full" and "copy": the holder, or the last holder of a closed lock.  Of a semaphore: the copy, or else the oldest holder.
+    #: For "served": the job that has done the work.
     holder: Owner | None = None
     #: The number of other jobs that wait under its key.
     waiting: int = 0

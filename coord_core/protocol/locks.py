@@ -6,7 +6,7 @@ or it was released with a quarantine.  It opens in cluster time, and then the fi
 
 import msgspec
 
-from coord_core.protocol.base import AnswerStruct, OperationStruct, Owner, QueryStruct, ResultStruct
+from coord_core.protocol.base import AnswerStruct, Moment, OperationStruct, Owner, QueryStruct, ResultStruct
 from coord_core.types import AttachmentId, FencingToken, SessionId
 
 #: Maximum time for which a lock can be kept unavailable after its holder is gone: a day.
@@ -112,6 +112,8 @@ class LockRelease(OperationStruct, frozen=True, tag=2):
     token: FencingToken
     #: Nobody gets the lock for this long after the release.
     quarantine_ms: int = 0
+    #: The holder has finished, and has done the work of all jobs that were called before this moment: see `AcquireAll.called`.
+    served: Moment | None = None
 
 
 class Granted(ResultStruct, frozen=True, tag=5):

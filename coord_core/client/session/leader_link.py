@@ -35,6 +35,7 @@ from coord_core.client.url import shown_address
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import CLIENT, Hello, Refused, Welcome, make_hello
 from coord_core.protocol.unions import Command, Query
+from coord_core.protocol.upgrades.optional_fields import without_optional_fields
 from coord_core.protocol.upgrades.versions import FIRST, TABLE
 
 
@@ -361,8 +362,10 @@ class LeaderLink:
     def readable(self, body: Command | Query) -> Any:
         """Return a command or query without the fields that are newer than the cluster's machine version.
 
-        If the request uses such a field, it stays as it is, and the leader refuses it.
+        If the request needs such a field, it stays as it is, and the leader refuses it.
         """
+        if not self.known.is_enough_for(body):
+            body = without_optional_fields(body)
         return self.known.plain(body) if self.known.is_enough_for(body) else body
 
     @property

@@ -147,5 +147,9 @@ TIMERS_FIRED_MAX = 1_000
 #: part of the replicated state, so they may differ between nodes.
 LAST_HOLDERS_KEPT = 10_000
 
+#: The state has the last finished run of at least this many locks, and of at most twice as many.  A record takes about 200 bytes of
+#: a snapshot.
+LAST_RUNS_KEPT = 10_000
+
 #: Maximum number of waiters in a response to LockInfo.  Keeps the response below CLIENT_FRAME_BYTES_MAX.
 WAITERS_NAMED_MAX = 1_000

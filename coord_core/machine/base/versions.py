@@ -41,6 +41,7 @@ What each version added:
         a job whose turn comes too early for a rate can sleep, and ask again (`admission`)
         parked pieces can be read with their messages, and purged (`parking`)
     7   a job that runs on after its session has ended takes its permits again, even above the limit (`retaking`)
+        the state has the last finished run of each lock, and refuses a job whose work that run has done (`last_runs`)
 """
 
 from coord_core.errors import ReleaseTooOld

@@ -2,4 +2,5 @@
 
 - `claims`: their holders and waiters.  `sorted_waiters`: waiters that have an `order`.
 - `last_holders`: who held each lock last, for operators.
+- `last_runs`: the last run that has finished under each lock, for jobs that it has served.
 """

@@ -48,6 +48,7 @@ from coord_core.machine.locks.claims import (
     sorting_row,
 )
 from coord_core.machine.locks.last_holders import LastHolders
+from coord_core.machine.locks.last_runs import LastRuns
 from coord_core.machine.locks.sorted_waiters import SortingRow
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import (
@@ -146,7 +147,7 @@ _decode = msgspec.msgpack.Decoder(list[LockRow]).decode
 
 
 class Locks(Claims[Lock]):
-    __slots__ = ("_due", "_last_holders", "_revocations", "_streams")
+    __slots__ = ("_due", "_last_holders", "_revocations", "_streams", "last_runs")
 
     noun = "lock"
     named = Lock
@@ -156,6 +157,7 @@ class Locks(Claims[Lock]):
         self._streams = context.streams
         self._revocations = context.revocations
         self._last_holders = LastHolders()
+        self.last_runs = LastRuns()
         # The closed locks whose waiting period has ended in the current log entry.
         self._due: list[tuple[str, Closure]] = []
 
@@ -263,6 +265,8 @@ class Locks(Claims[Lock]):
             return _not_holder_failure(operation.path, operation.token, lock)
         if not 0 <= operation.quarantine_ms <= CLOSED_MS_MAX:
             return _invalid_closed_duration("quarantine_ms")
+        if operation.served is not None and lock.breaking is None:  # a break has asked the holder to stop
+            self.last_runs.add(operation.path, holder.owner, operation.served)
         self._end_hold(lock, holder, "released", "quarantine", operation.quarantine_ms)
         return _DONE
 

@@ -38,6 +38,7 @@ from coord_core.protocol.jobs import (
     JOBS_WAITING_MAX,
     LABELS_MAX,
     LOCK,
+    MOMENTS_MAX,
     NEEDS_MAX,
     PAUSES_MAX,
     PERMITS,
@@ -114,6 +115,9 @@ class Admission:
         if mark is not None and mark.version:
             self._end_turn(lot, operation)
             return _DONE
+        if operation.called and (served := self._find_server(operation)) is not None:
+            self._end_turn(lot, operation)
+            return served
         for need in operation.needs:
             self._adjust(need)
         answer = self._find_copy(operation) or self._decide(operation, lot, queue)
@@ -140,6 +144,12 @@ class Admission:
             self._semaphores.adjust(need.path, need.limit)
         elif need.kind == RATE:
             self._limiters.adjust(need.path, (need.permits, need.per_ms, need.limit))
+
+    def _find_server(self, operation: AcquireAll) -> Blocked | None:
+        """Return the answer if the last run under the job's first need has done its work."""
+        path = operation.needs[0].path
+        server = self._locks.last_runs.find_server(path, operation.called)
+        return None if server is None else Blocked("served", path, server)
 
     def _find_copy(self, operation: AcquireAll) -> Blocked | None:
         """Return the answer if a copy of the job runs.  If that leaves no capacity, the job can wait for it as for any holder."""
@@ -397,6 +407,10 @@ def _check(operation: AcquireAll) -> Failed | None:
     needs, wait = operation.needs, operation.wait
     if len(needs) > NEEDS_MAX:
         return failures.over_limit("needs of a job", NEEDS_MAX, len(needs))
+    if len(operation.called) > MOMENTS_MAX:
+        return failures.over_limit("moments of a call", MOMENTS_MAX, len(operation.called))
+    if operation.called and not needs:
+        return failures.invalid("needs", "must not be empty for a job with the moments of its call")
     if len({operation.path, operation.own_lock, *(need.path for need in needs)}) < len(needs) + 2:
         return failures.invalid("needs", "must have different paths")
     if not 0 <= failures.utf8_length(operation.route) <= PIECE_KEY_BYTES_MAX:

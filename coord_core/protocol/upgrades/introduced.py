@@ -255,6 +255,9 @@ Need ignores_group
 _VERSION_7 = """
 Retake owner permits lost own_lock checks_label
 HeldPermits path amount limit token
+Moment clock clock_us wall_us
+LockRelease served
+AcquireAll called
 """
 
 INTRODUCED: Mapping[int, str] = {

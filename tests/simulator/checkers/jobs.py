@@ -4,6 +4,8 @@
 - F2: no job waits without a reason (`job_invariants`).
 - F3: few others get a turn for a job's first need while it is the first of its queue.  Earlier jobs of its lock do not count.
 - F4: a job gets few turns.
+
+A job counts as served only by a run that has started after its call, and has released its lock (ADR 138).
 """
 
 from collections import Counter
@@ -12,9 +14,11 @@ from dataclasses import dataclass, field
 from coord_core.machine import Applied
 from coord_core.machine.parking.jobs import Job, JobQueue
 from coord_core.machine.parking.key_queues import Lot
-from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Need, PauseInfo, PauseState
-from coord_core.protocol.locks import LockInfo
+from coord_core.protocol.base import Moment
+from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Blocked, Need, PauseInfo, PauseState
+from coord_core.protocol.locks import LockInfo, LockRelease
 from coord_core.protocol.parking import Delivery
+from coord_core.protocol.results import Done
 from coord_core.protocol.semaphores import SemaphoreInfo
 from coord_core.protocol.unions import Call, Command
 from tests.simulator.checkers.applied import ObservedMachine
@@ -38,6 +42,11 @@ TURNS_MAX = 8
 
 @dataclass
 class JobChecks(ParkingChecks):
+    #: For the jobs that another run may serve: the true time of the call, and the moment that the job names.
+    called: dict[str, tuple[int, Moment]] = field(default_factory=dict)
+    #: The true time at which each run has started, by its token; and the latest of them whose run has released the lock.
+    started_us: dict[int, int] = field(default_factory=dict)
+    _served_until_us: int = 0
     #: When the rate has let jobs start, in cluster time.
     _starts: list[int] = field(default_factory=list)
     _turns: Counter[str] = field(default_factory=Counter)
@@ -51,6 +60,8 @@ class JobChecks(ParkingChecks):
         if type(command) is Call and isinstance(applied.result, AllGranted) and applied.result.token == index:
             assert isinstance(command.operation, AcquireAll)
             self._check_start(machine, command.operation, applied.result)
+        if type(command) is Call:
+            self._check_served(index, command, applied)
         lot = machine.parking.lots.get(LOT)
         self.pieces = 0 if lot is None else lot.pieces
         if lot is None or lot.number != self._lot:
@@ -64,6 +75,15 @@ class JobChecks(ParkingChecks):
             if not job.expired:
                 self._check_turn(index, lot, job)
         self._end = lot.end
+
+    def _check_served(self, index: int, call: Call, applied: Applied) -> None:
+        operation, result = call.operation, applied.result
+        if isinstance(operation, LockRelease) and operation.served is not None and isinstance(result, Done):
+            self._served_until_us = max(self._served_until_us, self.started_us[operation.token])
+        if isinstance(operation, AcquireAll) and isinstance(result, Blocked) and result.reason == "served":
+            called_us, _ = self.called[operation.id]
+            if called_us >= self._served_until_us:
+                raise Violation(f"entry {index}: {operation.id} counts as served, but no run after its call has finished")
 
     def _check_start(self, machine: ObservedMachine, job: AcquireAll, granted: AllGranted) -> None:
         at = f"entry {granted.token}: {job.id}"

@@ -4,12 +4,14 @@ A task's name starts with its key.  The key of a message in the broker is that o
 result.
 """
 
+from zlib import crc32
+
 from msgspec.structs import replace
 
 from coord_core.client.session.session import Outcome
 from coord_core.errors import CoordError
-from coord_core.protocol.base import Owner
-from coord_core.protocol.jobs import LOCK, RATE, AcquireAll, AllGranted, Blocked, Expire, Need, Pause, Recheck, Wait
+from coord_core.protocol.base import Moment, Owner
+from coord_core.protocol.jobs import LOCK, RATE, SKEW_US_MAX, AcquireAll, AllGranted, Blocked, Expire, Need, Pause, Recheck, Wait
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
 from coord_core.protocol.semaphores import SemaphoreRelease
@@ -37,11 +39,18 @@ class JobWorker(ParkingWorker):
         for _ in range(self._rng.choice((1, 1, 1, 12))):
             name = f"{key} {self._shared_records.name(self._process)}"
             self._checks.made.add(name)
+            if NEEDS[key][0].kind == LOCK and crc32(name.encode()) % 4 == 0:  # another run may serve this task
+                self._shared_records.jobs.called[name] = self._process.simulator.now_us, self._moment()
             self._checks.broker.send("", name)
         if self._rng.random() < 0.2:
             self._call(self._rng.choice((Pause(PAUSE, 500, 1_000), Recheck(LOT))), lambda _: self._schedule_next_action())
         else:
             self._schedule_next_action()
+
+    def _moment(self) -> Moment:
+        """Return the present time.  Each process has a clock of its own, and a wall clock that is wrong within the limit."""
+        clock, now_us = 1 + crc32(self._process.name.encode()), self._process.simulator.now_us
+        return Moment(clock, now_us + clock, now_us + clock % SKEW_US_MAX)
 
     def _revoke_task(self) -> None:
         """End the wait of all tasks of one key.  That is rare, or few tasks would wait until their turn."""
@@ -56,21 +65,26 @@ class JobWorker(ParkingWorker):
             LOT, key, name, owner, NEEDS[key], turn, False, is_ordered, "broker", done_path(name), None, own_lock, wait=wait
         )
 
-        job = replace(job, sleep_ms_max=sleep_ms_max)
+        called = self._shared_records.jobs.called.get(name)
+        job = replace(job, sleep_ms_max=sleep_ms_max, called=() if called is None else (called[1],))
 
         def then(outcome: Outcome) -> None:
             match outcome:
                 case AllGranted(token=token, delay_ms=delay_ms):
                     hold_us = self._rng.randint(MILLISECOND, FINAL_PAUSE_US if is_finishing else self._habits.hold_us_max)
                     held = [Need(LOCK, own_lock), *(need for need in job.needs if need.kind != RATE)]
-                    process.later(delay_ms * MILLISECOND + hold_us, self._release, name, held, token)
+                    started = self._moment()
+                    self._shared_records.jobs.started_us[token] = process.simulator.now_us
+                    process.later(delay_ms * MILLISECOND + hold_us, self._release, name, held, token, started)
                     return
                 case Blocked(sleep_ms=sleep_ms) if sleep_ms:
                     process.later(sleep_ms * MILLISECOND, self._run_task, turn, name, sleep_ms_max - sleep_ms)
                     return
                 case Blocked(reason=reason, is_parked=is_parked):
                     self._checks.count_event("parked" if is_parked else reason)
-                    if is_parked or reason == "done":
+                    if reason == "served":
+                        self._checks.over.add(name)
+                    if is_parked or reason in ("done", "served"):
                         self._acknowledge_to_broker()
                 case CoordError():
                     pass
@@ -80,12 +94,14 @@ class JobWorker(ParkingWorker):
 
         self._call(job, then)
 
-    def _release(self, name: str, held: list[Need], token: FencingToken) -> None:
+    def _release(self, name: str, held: list[Need], token: FencingToken, started: Moment) -> None:
         """Release the needs one after the other.  The last release marks the task as done."""
         need = held.pop()
         release = (LockRelease if need.kind == LOCK else SemaphoreRelease)(need.path, token)
         if held:
-            self._call(release, lambda _: self._release(name, held, token))
+            if need.kind == LOCK:
+                release = replace(release, served=started)
+            self._call(release, lambda _: self._release(name, held, token, started))
             return
         self._checks.over.add(name)
         self._checks.count_event("ran")
