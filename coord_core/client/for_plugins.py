@@ -27,6 +27,9 @@ from coord_core.client.any_lock import fetch_any_lock_state as fetch_any_lock_st
 from coord_core.client.any_lock import fetch_pause_left_s as fetch_pause_left_s
 from coord_core.client.any_lock import set_pause as set_pause
 
+# Celery's `delay` waits only for a short time, over all of its requests.
+from coord_core.client.wait_limit import WaitLimit as WaitLimit
+
 # These classes are public. But importing them from `coord_core` also loads the blocking client, which would slow down the start of
 # the console.
 from coord_core.client.client import AsyncClient as AsyncClient

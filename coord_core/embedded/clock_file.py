@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from coord_core.replica.timeline import Timeline
-from coord_core.system.clocks import clock_ns
+from coord_core.system.clocks import boot_id, clock_ns
 from coord_core.types import SessionId
 
 
@@ -25,12 +25,7 @@ class Clocks:
 
     def boot(self) -> str:
         """Return an id of the clock that `boot_ms` reads; empty if the system has none."""
-        boot = ""
-        with contextlib.suppress(OSError):
-            boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
-            # a time namespace shifts the clock; see time_namespaces(7)
-            boot += Path("/proc/self/timens_offsets").read_text("ascii")
-        return " ".join(boot.split())
+        return boot_id()
 
     def boot_ms(self) -> int:
         """Return the time since the boot, including the time for which the machine slept."""

@@ -18,7 +18,9 @@ them. The margin of a lease (`SessionConfig.margin_ms`) is larger than what is i
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 #: A function that reads a clock, in nanoseconds.
@@ -120,6 +122,16 @@ def clock() -> float:
     forward when another clock shows a pause that this one has not counted.
     """
     return clock_ns() / 1e9
+
+
+def boot_id() -> str:
+    """Return an id of `clock`, which is equal in processes that can compare its readings; empty if the system has none."""
+    boot = ""
+    with suppress(OSError):
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
+        # a time namespace shifts the clock; see time_namespaces(7)
+        boot += Path("/proc/self/timens_offsets").read_text("ascii")
+    return " ".join(boot.split())
 
 
 # --- deadlines in shared memory --------------------------------------------------------------------------------------------------

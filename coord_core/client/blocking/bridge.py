@@ -17,6 +17,7 @@ from coord_core.client.client import AsyncClient
 from coord_core.client.core import UNUSED_POLL_S_MAX, UNUSED_POLL_S_MIN
 from coord_core.client.resources.handle import Handle
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
+from coord_core.client.wait_limit import WaitLimit, with_timeout
 from coord_core.errors import SessionClosed
 from coord_core.system import forks
 
@@ -61,7 +62,13 @@ class Bridge:
     ) -> T:
         """Run what `call` returns on the client's loop and wait for it; see `LoopThread.call`."""
         self.check_process()
-        result: T = self._runner.thread().call(call, undo, finish=finish, wait=wait)
+        result: T
+        limit = None if finish else WaitLimit.current(self.core.url)
+        if limit is None:
+            result = self._runner.thread().call(call, undo, finish=finish, wait=wait)
+        else:
+            with limit.waiting() as left_s:
+                result = self._runner.thread().call(lambda: with_timeout(self.core, call, left_s), undo, wait=wait)
         return result
 
     def gather(self, calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:
