@@ -124,7 +124,15 @@ def test_duplicate_of_a_call_that_was_queued_in_time_is_still_dropped(declare, f
     assert sync.delay(7).id == first.id
 
 
-@pytest.mark.parametrize("options", RESERVING_OPTIONS, ids=str)
+def test_equal_calls_are_sent_by_default_and_make_one_run(declare, ran, fill):
+    sync = declare()
+    fill()
+    results = [sync.delay(7, text) for text in ("first", "second")]
+    run_next(sync), run_next(sync)
+    assert (ran, [result.get(timeout=60) for result in results]) == (["first"], ["first"] * 2)
+
+
+@pytest.mark.parametrize("options", [*RESERVING_OPTIONS[-3:], {"on_unavailable": ("raise", "retry")}], ids=str)
 def test_other_calls_raise_until_there_is_room(app, declare, ran, fill, options):
     sync = declare(**options)
     paths = fill()

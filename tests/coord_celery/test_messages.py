@@ -37,6 +37,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
         "MESSAGE_ID_HEADER": "coord_number",
         "SCHEDULE_HEADER": "coord_schedule",
         "RESERVATION_HEADER": "coord_reservation",
+        "CALL_TIME_HEADER": "coord_call_time",
         "CONDITION_HEADER": "coord_while_reserved",
         "ATTEMPT_HEADER": "coord_attempt",
         "SPARE_HEADER": "coord_spare",

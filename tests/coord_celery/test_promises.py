@@ -2,7 +2,7 @@
 
 import pytest
 from celery import signals
-from coord_celery import CoordUnavailable, Limit, limited_task, singleton_task
+from coord_celery import Limit, limited_task, singleton_task
 
 from coord_core import errors
 from tests.coord_celery.publishing.queue_length import waiting
@@ -59,7 +59,7 @@ def test_task_without_a_conflict_has_the_arguments_signals_and_result_of_a_plain
 
 
 @pytest.mark.parametrize("guard", GUARDS)
-def test_only_a_call_that_is_checked_for_duplicates_needs_the_cluster(app, monkeypatch, guard):
+def test_call_is_sent_without_the_cluster(app, monkeypatch, guard):
     def fail(*_, **__):
         raise errors.Unavailable("no leader")
 
@@ -68,12 +68,8 @@ def test_only_a_call_that_is_checked_for_duplicates_needs_the_cluster(app, monke
     decorator, options = GUARDS[guard]
     task = decorator(app, name="guarded", shared=False, **options)(work)
     monkeypatch.setattr("coord_celery.link.ProducerConnection.client", fail)
-    if guard == "singleton":
-        with pytest.raises(CoordUnavailable):
-            task.delay(7)
-    else:
-        task.delay(7)
-        assert waiting(app) == 1
+    task.delay(7)
+    assert waiting(app) == 1
 
 
 def test_new_parameter_changes_the_key_unless_unique_on_lists_the_former_ones(app):

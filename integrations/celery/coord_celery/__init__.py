@@ -49,6 +49,8 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
                    runs apart (`reservations/`).
     stand-in       A call that is sent although a task holds its lock, because the cluster has no sign of life from that *silent*
                    holder.  It runs if the holder loses the lock, and is a duplicate otherwise (`reservations/stand_in.py`).
+    unchecked      A call that is sent without a reservation, because the cluster does not answer or is full.  It carries its time,
+                   and is a duplicate if a run of its key has served it meanwhile (`running/unchecked.py`).
     window         The calls of a debounced task that share one run (`reservations/windows.py`).
     message id     The id of one message.  A retry keeps its task id, but gets a new message id.  Stored data calls it `number`.
     copy           The same message once more, for example because the broker has redelivered it.  Copies share their message id,

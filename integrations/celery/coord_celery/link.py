@@ -12,6 +12,7 @@ The import and `init_app` open no connection.  A forked child starts without one
 """
 
 import contextlib
+import math
 import os
 import threading
 import time
@@ -30,8 +31,9 @@ from coord_celery.pool.watchdog import SIGNALS
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
 from coord_core import Client, errors
+from coord_core.client.for_plugins import WaitLimit
 from coord_core.system import forks
-from coord_core.system.greenlets import RLock
+from coord_core.system.greenlets import RLock, start_thread
 
 #: How long a pool child tries to attach, in seconds; then its task goes back to the broker.
 ATTACH_TIMEOUT_S = 5.0
@@ -68,6 +70,14 @@ class ProcessConnection(Protocol):
 
     def close(self) -> None:
         """Close what this process has opened."""
+
+
+def waiting_for_session(settings: Settings) -> contextlib.AbstractContextManager[float]:
+    """Return a context that gives the seconds for which this thread may wait for a client: see `publishing/outage.py`."""
+    limit = WaitLimit.current(settings.cluster)
+    if limit is None:
+        return contextlib.nullcontext(math.inf)
+    return limit.waiting()
 
 
 class Role(Enum):
@@ -233,7 +243,7 @@ class ProducerConnection:
             if client is None or client.session.state.name in _ENDED_STATES:
                 client = self._client = Client(self.settings.cluster)
         if former is not None and former is not client:
-            _close(former)  # Close outside the lock: under gevent, a greenlet that waits for the lock could block its holder.
+            start_thread(partial(_close, former), "coord-close")  # the cluster may not answer
         return client
 
     def add_fence(self, fence: LeaseFence, key: str) -> None:
@@ -282,12 +292,28 @@ class PoolChildConnection:
             return self._slot
 
     def client(self) -> Client:
-        with self._opening:
-            session = self._wait_for_session()
-            if self._client is None or self._session != session or self._client.session.state.name in _ENDED_STATES:
-                self._attach(session)
-            assert self._client is not None
-            return self._client
+        with waiting_for_session(self.settings) as left_s:
+            session = self._wait_for_session(min(SESSION_WAIT_S, left_s))
+            return self._client_of(session) or self._attach_once(session)
+
+    def _client_of(self, session: int) -> Client | None:
+        """Return the client if it is attached to this session."""
+        if self._session != session:  # read this first: `_attach` sets it last
+            return None
+        client = self._client
+        if client is None or client.session.state.name in _ENDED_STATES:
+            return None
+        return client
+
+    def _attach_once(self, session: int) -> Client:
+        """Attach, unless another thread does that meanwhile."""
+        with waiting_for_session(self.settings) as left_s:
+            if not self._opening.acquire(timeout=min(left_s, threading.TIMEOUT_MAX)):
+                raise errors.Unavailable("another thread is still connecting to the cluster")
+            try:
+                return self._client_of(session) or self._attach(session)
+            finally:
+                self._opening.release()
 
     def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
         if not fence:
@@ -325,17 +351,19 @@ class PoolChildConnection:
             self.slot().set_kill_cause(StopCause.LOCK_TAKEN)
         os.kill(os.getpid(), SIGNALS[fence])
 
-    def _wait_for_session(self) -> int:
-        """Return the id of the worker's session, once its lease is valid.  Raises `Unavailable` after `SESSION_WAIT_S`."""
-        deadline_ns = boottime_ns() + int(SESSION_WAIT_S * 1e9)
-        while (now_ns := boottime_ns()) < deadline_ns:
+    def _wait_for_session(self, timeout_s: float) -> int:
+        """Return the id of the worker's session, once its lease is valid.  Raises `Unavailable` after the timeout."""
+        deadline_ns = boottime_ns() + int(timeout_s * 1e9)
+        while True:
+            now_ns = boottime_ns()
             lease = self._shared_state.lease()
             if lease.session and now_ns < lease.fence_at_ns:
                 return lease.session
+            if now_ns >= deadline_ns:
+                raise errors.Unavailable(NO_SESSION)
             time.sleep(_POLL_S)
-        raise errors.Unavailable(NO_SESSION)
 
-    def _attach(self, session: int) -> None:
+    def _attach(self, session: int) -> Client:
         """Attach to the session.  Writes the attachment to the shared state before any lock can be granted to it."""
         client = Client(self.settings.cluster, session_id=session, lease=lambda: self._lease_end(session))
         try:
@@ -353,6 +381,7 @@ class PoolChildConnection:
         self._write_fence()
         self._client = client
         self._session = session
+        return client
 
     def _close_previous_attachment(self, successor: Client, session: int) -> None:
         """Close this child's previous attachment while the slot still names it.

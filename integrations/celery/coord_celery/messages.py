@@ -19,8 +19,11 @@ from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
 #: A random id of the message, which its copies share.  Stored data calls it `number`.
 MESSAGE_ID_HEADER = "coord_number"
 
-#: The reservation of the task's key: "<version> <path>".
+#: The reservation of the task's key: "<version> <path>".  Version 0: the publisher has none, or does not know whether it has.
 RESERVATION_HEADER = "coord_reservation"
+
+#: For a call that was sent without a reservation, because the cluster did not answer: its time (`reservations/call_time.py`).
+CALL_TIME_HEADER = "coord_call_time"
 
 #: For a task that a newer call can replace: "replaceable", and the time at which its reservation ends.
 CONDITION_HEADER = "coord_while_reserved"
@@ -117,6 +120,7 @@ TICKET = "coord_ticket"
 _PER_MESSAGE_HEADERS = frozenset(
     {
         RESERVATION_HEADER,
+        CALL_TIME_HEADER,
         CONDITION_HEADER,
         ATTEMPT_HEADER,
         FUNCTION_ERRORS_HEADER,
@@ -368,6 +372,8 @@ def headers_of_copies(request: Any, held_s: float | None) -> dict[str, Any]:
     # The raw message lacks the tenant if another program has sent it.  This worker has then added the header to the request.
     if tenant := received.get(TENANT_HEADER):
         headers[TENANT_HEADER] = tenant
+    if call_time := received.get(CALL_TIME_HEADER):  # this worker may have changed it
+        headers[CALL_TIME_HEADER] = call_time
 
     delivery_tag = _delivery_tag(request)
     if isinstance(delivery_tag, str):

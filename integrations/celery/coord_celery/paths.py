@@ -18,6 +18,7 @@
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
 /celery/runs/<0 to 15>                   DistributedValue, the last outcomes of tasks (`reports/outcomes.py`)
 /celery/hidden/<argument>                DistributedValue, empty: calls hide this argument (`publishing/hidden.py`)
+/celery/outage                           never exists: publishers ask for it in an outage (`publishing/outage.py`)
 /celery/workflows/<run>/...              what a running workflow has beside its lock (`workflows/pending.py`)
 """
 
@@ -36,6 +37,7 @@ LIMITED_ROOT = "/celery/limited"
 SHARED_ROOT = "/celery/shared"
 APPS = "/celery/apps"
 HIDDEN_ROOT = "/celery/hidden"
+OUTAGE_PATH = "/celery/outage"
 
 #: The name of the task that starts workflows.
 WORKFLOW_TASK = "coord.workflow"

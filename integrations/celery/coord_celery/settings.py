@@ -23,9 +23,11 @@ import difflib
 import logging
 import math
 import os
+import re
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 from celery import Celery
@@ -91,7 +93,7 @@ _EXAMPLE_URL = "coord://127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403/"
 hide_setting("coord_url")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Settings:
     """The validated settings.
 
@@ -122,7 +124,12 @@ class Settings:
     def namespace(self) -> str:
         return parse_url(self.url).namespace
 
-    @property
+    @cached_property
+    def has_own_timeout(self) -> bool:
+        """Whether the URL has the option `timeout`."""
+        return re.search(r"[?&]timeout=", self.url) is not None
+
+    @cached_property
     def cluster(self) -> ClientUrl:
         """The parsed URL, for clients whose locks show their project."""
         return replace(parse_url(self.url), machine=self.project.machine)

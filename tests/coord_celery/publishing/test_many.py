@@ -199,7 +199,8 @@ def test_on_unavailable_option_applies_if_reserving_one_call_fails(app, declare,
         with pytest.raises(CoordUnavailable) as raised:
             sync.delay_many(accounts(1, 2, 3))
         assert ids(raised.value.coord_results) == sent(sync)
-    until(lambda: reserved(app) == ([1, 3] if at_publish == "send" else [1]), "the other keys are free")
+    of_sent_calls = [1, 3] if error is errors.Unavailable else [1, 2, 3]
+    until(lambda: reserved(app) == (of_sent_calls if at_publish == "send" else [1]), "the other keys are free")
 
 
 @pytest.mark.parametrize("error", [SoftTimeLimitExceeded, KeyboardInterrupt])

@@ -109,7 +109,7 @@ def test_result_backend_that_hangs_delays_only_one_call(app, declare, monkeypatc
 
 def test_call_tries_once_more_if_its_session_has_expired(declare, monkeypatch):
     """A process that was suspended for long learns that only from the response to its next request."""
-    sync, expired = declare(), errors.SessionExpired("asleep")
+    sync, expired = declare(on_unavailable=("raise", "retry")), errors.SessionExpired("asleep")
     attempts = Mock(wraps=reserve, side_effect=[expired, DEFAULT, DEFAULT, expired, expired])
     monkeypatch.setattr("coord_celery.publishing.publish.reserve", attempts)
     assert sync.delay(7).id == sync.delay(7).id

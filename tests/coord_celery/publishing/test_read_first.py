@@ -86,7 +86,7 @@ def test_call_fails_if_the_reads_are_not_answered(declare, monkeypatch):
     def fail(*_):
         raise errors.Unavailable("no leader")
 
-    sync = declare()
+    sync = declare(on_unavailable=("raise", "retry"))
     queued_and_remembered(sync)
     monkeypatch.setattr(Driver, "ask", fail)
     with pytest.raises(CoordUnavailable, match="no leader"):

@@ -63,7 +63,7 @@ DEBOUNCE = {"debounce": 3600}
     ("how", "options"), [*itertools.product(CALLS, OPTIONS), ("delay", DEBOUNCE), ("delay_many", DEBOUNCE)], ids=str
 )
 def test_error_says_that_the_task_was_not_sent_and_the_next_call_is_sent(declare, lose_answer, options, how):
-    sync = declare(**options)
+    sync = declare(on_unavailable=("raise", "retry"), **options)
     lose_answer()
     with pytest.raises(CoordUnavailable) as raised:
         CALLS[how](sync, "first")
@@ -78,7 +78,7 @@ def test_error_says_that_the_task_was_not_sent_and_the_next_call_is_sent(declare
 
 
 def test_task_that_is_sent_with_the_id_of_an_unsent_call_has_duplicates(declare, lose_answer):
-    sync = declare()
+    sync = declare(on_unavailable=("raise", "retry"))
     lose_answer()
     with pytest.raises(CoordUnavailable):
         sync.apply_async((7,), task_id="same")

@@ -158,7 +158,7 @@ def test_call_is_sent_although_an_unconfirmed_reservation_is_not_deleted_yet(app
         reserve(*args, **options)
         raise errors.OutcomeUnknown("no answer")
 
-    sync = declare()
+    sync = declare(on_unavailable=("raise", "retry"))
     monkeypatch.setattr("coord_celery.publishing.publish.withdraw_task_later", lambda *_: None)
     with monkeypatch.context() as outage:
         outage.setattr("coord_celery.publishing.publish.reserve", lose_the_response)

@@ -10,10 +10,11 @@ from billiard.pool import SIG_SOFT_TIMEOUT
 from celery import chain, chord, states
 from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.signals import before_task_publish
-from coord_celery import CoordUnavailable, DuplicateTask, LockLost, SingletonConflict, singleton_task
+from coord_celery import DuplicateTask, LockLost, SingletonConflict, singleton_task
 
 from tests.coord_celery.conftest import assert_no_overlap, close_shop, on_both_brokers, open_shop
 from tests.coord_celery.publishing.new_task import until_new
+from tests.coord_celery.queued import take
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.xdist_group("celery"), on_both_brokers]
@@ -431,12 +432,10 @@ def test_failed_publish_leaves_no_reservation(shop, name, monkeypatch):
     assert guarded.delay(name).get(timeout=60)
 
 
-def test_publish_raises_if_the_cluster_does_not_answer(shop, name, tmp_path, broker_url, redis_socket, cluster):
+def test_call_is_sent_if_the_cluster_does_not_answer(shop, name, tmp_path, broker_url, redis_socket, cluster):
     cut_off = open_shop(tmp_path, broker_url, redis_socket, cluster, url="coord://127.0.0.1:1/?timeout=300ms")
-    with pytest.raises(CoordUnavailable) as caught:
-        cut_off.task("guarded").delay(name)
-    assert caught.value.key == f'name="{name}"'
-    assert "shop.guarded was not sent: no leader was reached" in str(caught.value)
+    result = cut_off.task("guarded").delay(name)
+    assert take(cut_off.task("guarded")).headers["id"] == result.id
     close_shop(cut_off)
 
 

@@ -62,8 +62,9 @@ class GuardOptions:
     #: and eventlet with "abort".
     #: None: "abort", but a task that holds only permits of limits above 1 goes on, and takes them again.
     on_lost: str | None = None
-    #: What to do if coord does not answer: (at publish "raise" or "send", at run "retry" or "fail").
-    on_unavailable: tuple[str, str] = ("raise", "retry")
+    #: What to do if coord does not answer: (at publish "raise" or "send", at run "retry" or "fail").  None: ("send", "retry"),
+    #: but ("raise", "retry") with `debounce`, and with on_duplicate="raise" or "replace", whose promises need coord.
+    on_unavailable: tuple[str, str] | None = None
     #: Locks, limits and rates that the task shares with other tasks.  It runs when it has all of them.
     limits: Sequence[Limit] = ()
 
@@ -71,7 +72,8 @@ class GuardOptions:
         if isinstance(self.limits, Limit | list):
             limits = [self.limits] if isinstance(self.limits, Limit) else self.limits
             object.__setattr__(self, "limits", tuple(limits))
-        object.__setattr__(self, "on_unavailable", tuple(self.on_unavailable))
+        if self.on_unavailable is not None:
+            object.__setattr__(self, "on_unavailable", tuple(self.on_unavailable))
         for name in ("wait_timeout", "cooldown", "queued_ttl", "debounce", "max_wait"):
             seconds = arguments.seconds(getattr(self, name, None))
             if not math.isnan(seconds):  # `_faults` reports a value that is not a duration
@@ -148,6 +150,21 @@ class GuardOptions:
         """For how many seconds after a run no other starts."""
         return 0
 
+    @property
+    def _fails_in_outage(self) -> bool:
+        """Whether a task that is about to run fails if the cluster does not answer."""
+        return self.on_unavailable is not None and self.on_unavailable[1] == "fail"
+
+    @property
+    def _is_free_while_running(self) -> bool:
+        """Whether a task can be queued while another one with its key runs."""
+        return True
+
+    @property
+    def _serves_unchecked_calls(self) -> bool:
+        """Whether a finished run can do the work of calls that were sent in an outage (`running/unchecked.py`)."""
+        return False
+
     def _gate_path(self, task_name: str, key: str) -> str:
         """Return the path of the lock or semaphore for this key."""
         raise NotImplementedError
@@ -178,7 +195,8 @@ class GuardOptions:
         """Yield a message for each invalid value."""
         if self.on_lost is not None:
             yield from _choice_errors("on_lost", self.on_lost, ON_LOST)
-        yield from _on_unavailable_errors(self.on_unavailable)
+        if self.on_unavailable is not None:
+            yield from _on_unavailable_errors(self.on_unavailable)
         yield from _limits_errors(self.limits)
         if self.wait_timeout is not None:
             yield from _duration_errors("wait_timeout", self.wait_timeout)
@@ -277,6 +295,20 @@ class SingletonOptions(GuardOptions):
         if self.scope != "both":
             return True
         return self.rerun_if_dirty or self._is_replaceable
+
+    @property
+    def _sends_in_outage(self) -> bool:
+        """Whether a call is sent without a reservation if the cluster does not answer, or is full."""
+        if self.on_unavailable is not None:
+            return self.on_unavailable[0] == "send"
+        return self.on_duplicate != "raise" and not self._drops_older_calls
+
+    @cached_property
+    def _serves_unchecked_calls(self) -> bool:
+        """Only the release of a lock that has covered the body shows that a run has finished."""
+        if self.scope != "both" or self._is_over_at_start:
+            return False
+        return not self._drops_older_calls
 
     @property
     def _is_over_at_start(self) -> bool:
@@ -429,7 +461,7 @@ def _choice_errors(name: str, value: Any, choices: tuple[str, ...]) -> Iterable[
 
 def _on_unavailable_errors(value: tuple[Any, ...]) -> Iterable[str]:
     if len(value) != 2:
-        yield f'on_unavailable must be a pair (at publish, at run) such as ("raise", "retry"), not {value!r}'
+        yield f'on_unavailable must be a pair (at publish, at run) such as ("send", "retry"), not {value!r}'
         return
     yield from _choice_errors("on_unavailable at publish", value[0], UNAVAILABLE_AT_PUBLISH)
     yield from _choice_errors("on_unavailable at run", value[1], UNAVAILABLE_AT_RUN)

@@ -13,7 +13,7 @@ _PROBE_BYTES = 4096
 _PROBE_TTL_S = 0.001
 
 _NEEDS_ROLE = "whether the cluster is full, which needs the role `use`"
-_EFFECTS = "New calls of singleton tasks and workflows fail, and the beat can stand still"
+_EFFECTS = "New workflows fail, calls of singleton tasks fail or are sent without a check, and the beat can stand still"
 _ADVICE = "This limit holds for all namespaces together. Delete unused values and other resources, or write values with a TTL"
 
 

@@ -20,6 +20,7 @@ The other modules have one special case each:
 
     debounce     the calls of a debounced task join a window instead of reserving the key
     many         `delay_many` reserves many keys in one round trip
+    outage       limits the wait for the cluster, and remembers that it does not answer
     ended        a duplicate asks the result backend whether the running task has just ended
     sent_again   a duplicate resends a queued task whose message may be lost
     monitored    a duplicate is sent and skipped if a cron monitor waits for its end

@@ -76,15 +76,13 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
                 continue  # the session expired while the process was suspended; retry with a new one
             if result is not None:  # an earlier attempt has sent a message
                 return result
-            at_publish = task.singleton.on_unavailable[0]
-            if at_publish == "send":
+            if task.singleton._sends_in_outage:
                 return send(task_id=uuid(), headers=headers)
             raise not_sent(task.name, key, error) from error
         except errors.LimitExceeded as error:
             if result is not None:
                 return result
-            at_publish = task.singleton.on_unavailable[0]
-            if at_publish != "send":
+            if not task.singleton._sends_in_outage:
                 raise no_room(task.name, error) from error
             _throttled_log.warning("%s is sent at once, and not debounced: %s", task.name, error)
             return send(task_id=uuid(), headers=headers)

@@ -24,6 +24,7 @@ from coord_celery.errors import CoordUnavailable, DuplicateTask
 from coord_celery.link import AppLink
 from coord_celery.messages import Reservation
 from coord_celery.paths import singleton_paths
+from coord_celery.publishing.outage import limited_wait
 from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, is_in_apply_async, reserve_and_send, should_reserve
 from coord_celery.reservations import read_first
 from coord_celery.reservations.reservation import KeyReserved, QueuedTask, give_up, now_or_later, wait_for_writes, write
@@ -120,10 +121,13 @@ def _reserve_and_send_all(prepared: list[PreparedCall], results: list[Any]) -> N
     results_before = len(results)
     token = is_in_apply_async.set(True)
     try:
-        _reserve_keys(prepared)
+        link = prepared[0].task._coord_link
+        with limited_wait(link):
+            _reserve_keys(prepared)
         for call in prepared:
             try:
-                results.append(reserve_and_send(call))
+                with limited_wait(link):
+                    results.append(reserve_and_send(call))
             except DuplicateTask as duplicate:
                 results.append(duplicate)
     except BaseException as error:
@@ -162,7 +166,10 @@ def _reserve_keys(prepared: list[PreparedCall]) -> None:
     # If `gather` is interrupted, this outcome makes `_cancel_reservations` delete what may have been written.
     for call in first_calls.values():
         call.batch_outcome = errors.OutcomeUnknown("the publisher was interrupted")
-    responses = gather(client, write_all)
+    try:
+        responses = gather(client, write_all)
+    except (errors.Unavailable, errors.OutcomeUnknown) as error:  # the time is over
+        responses = [error] * len(first_calls)
 
     for (path, call), response in zip(first_calls.items(), responses, strict=True):
         if isinstance(response, int):
@@ -193,7 +200,8 @@ def _cancel_reservations(unsent: list[PreparedCall], error: BaseException) -> No
     if isinstance(error, CoordUnavailable):  # Clean up in the background, so that the caller does not wait for a second timeout.
         cleanup.put(f"reservations {name}", lambda: _delete_reservations(task._coord_link, message_ids))
     else:
-        now_or_later(name, lambda: _delete_reservations(task._coord_link, message_ids))
+        with limited_wait(task._coord_link):
+            now_or_later(name, lambda: _delete_reservations(task._coord_link, message_ids))
 
 
 def _delete_reservations(link: AppLink, message_ids: dict[str, str]) -> None:

@@ -8,7 +8,7 @@
     member of a canvas       sent without a check, because other tasks already know its id; the worker decides
     with `link`              sent without a check if on_duplicate="return": a dropped duplicate would never call its callback
     worker's event loop      sent without a check, because the loop must not wait for the cluster
-    no room in the cluster   as in an outage: a retry, or a call with on_unavailable="send", is sent without a reservation
+    outage, or full cluster  sent without a reservation, but with its time, unless `on_unavailable` says "raise" (`outage.py`)
     expires before its ETA   sent without a check, because it can serve no other call
     debounced task           joins a window instead of reserving the key (`debounce.py`)
 
@@ -23,8 +23,9 @@ import functools
 import logging
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -40,6 +41,7 @@ from coord_celery.errors import DuplicateTask, no_room, not_sent
 from coord_celery.events.calls import calls
 from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import (
+    CALL_TIME_HEADER,
     CONDITION_HEADER,
     ENTRY_HEADER,
     JOINED_HEADER,
@@ -57,10 +59,12 @@ from coord_celery.publishing.ended import has_ended
 from coord_celery.publishing.from_tasks import headers_from_caller
 from coord_celery.publishing.hidden import register_hidden_arguments
 from coord_celery.publishing.monitored import send_to_be_skipped
+from coord_celery.publishing.outage import limited_wait
 from coord_celery.publishing.sent_again import cannot_send_again, options_to_store, send_again
 from coord_celery.publishing.singleton import Singleton
 from coord_celery.publishing.unsent import is_unsent, is_unsent_call, remember_unsent_call, report_unsent
-from coord_celery.reservations import read_first, replies
+from coord_celery.reservations import call_time, read_first, replies
+from coord_celery.reservations.call_time import CallTime
 from coord_celery.reservations.reservation import (
     KeyReserved,
     KeyTaken,
@@ -77,6 +81,7 @@ from coord_celery.running import ending
 from coord_celery.running.results import is_readable
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import Client, errors
+from coord_core.protocol.base import Moment
 
 logger = logging.getLogger("coord.celery")
 _throttled_log = ThrottledLog()
@@ -117,6 +122,7 @@ class PreparedCall:
     send: Callable[..., Any]
     #: The outcome of reserving this call's key in a batch (`many.py`); None if there was no batch, or if another task had the key.
     batch_outcome: KeyReserved | Exception | None = None
+    called: Moment = field(default_factory=call_time.now)
 
     @property
     def task_id(self) -> Any:
@@ -147,6 +153,14 @@ class PreparedCall:
             report_unsent(self.task, self.wanted.task_id, error)
 
 
+@dataclass(frozen=True, slots=True)
+class _Unchecked:
+    """The cluster has not answered, or is full, and the call is sent all the same."""
+
+    #: Whether the cluster may have stored the reservation, or may still do that.
+    may_be_reserved: bool
+
+
 def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /, *more: Any, **options: Any) -> Any:
     """Publish a call of any task with `send_task`, unless it is a duplicate.
 
@@ -164,23 +178,24 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
         return send(**options)
 
     warn_of_guessed_key(task, args, kwargs)
-    is_singleton = hasattr(task, "singleton")
-    if hides_key(task, options):
-        warn_of_hidden_arguments(task)
-        may_wait = is_singleton and should_reserve(task, task._coord_link, options)
-        register_hidden_arguments(task, args, kwargs, options, may_wait=may_wait)
     if task.coord_options.limits:
         headers = options.get("headers") or {}
         options["headers"] = {**headers, **headers_from_caller(app.current_worker_task, task)}
 
-    if not is_singleton:
-        options["headers"] = fresh_headers(options.get("task_id"), options)
-        return send(**options)
+    is_singleton = hasattr(task, "singleton")
+    asks_cluster = is_singleton and should_reserve(task, task._coord_link, options)
+    with limited_wait(task._coord_link) if asks_cluster else nullcontext():
+        if hides_key(task, options):
+            warn_of_hidden_arguments(task)
+            register_hidden_arguments(task, args, kwargs, options, may_wait=asks_cluster)
+        if not is_singleton:
+            options["headers"] = fresh_headers(options.get("task_id"), options)
+            return send(**options)
 
-    outcome = prepare_or_send(task, args, kwargs, options, functools.partial(send, **options))
-    if isinstance(outcome, PreparedCall) and not only_prepares:
-        return reserve_and_send(outcome)
-    return outcome
+        outcome = prepare_or_send(task, args, kwargs, options, functools.partial(send, **options))
+        if isinstance(outcome, PreparedCall) and not only_prepares:
+            return reserve_and_send(outcome)
+        return outcome
 
 
 def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, Any], send: Callable[..., Any]) -> Any:
@@ -214,6 +229,8 @@ def reserve_and_send(call: PreparedCall) -> Any:
 
     if outcome is None:
         return _send_unreserved(call.task, call.task_id, call.headers, call.send)
+    if isinstance(outcome, _Unchecked):
+        return _send_unchecked(call, outcome)
     if isinstance(outcome, KeyTaken):
         return _handle_duplicate(call, outcome)
     return _send_reserved(call, outcome)
@@ -222,6 +239,31 @@ def reserve_and_send(call: PreparedCall) -> Any:
 def _send_unreserved(task: Singleton, task_id: Any, headers: dict[str, Any], send: Callable[..., Any]) -> Any:
     result = send(task_id=task_id, headers=headers)
     return replies.shared_result(task, result, is_new=True)
+
+
+def _send_unchecked(call: PreparedCall, unchecked: _Unchecked) -> Any:
+    """Send a call with its time, so that its worker can find out whether it is a duplicate (`running/unchecked.py`)."""
+    task = call.task
+    wanted = call.wanted
+    if task.singleton._serves_unchecked_calls and not wanted.is_retry:
+        call.headers[CALL_TIME_HEADER] = CallTime.of_call(call.called, delay_s=wanted.due - wanted.since).header()
+    if not unchecked.may_be_reserved:
+        return _send_unreserved(task, call.task_id, call.headers, call.send)
+
+    # The worker looks for the reservation, because this process may exit during the outage.
+    if not wanted.is_replaceable:
+        call.headers[RESERVATION_HEADER] = Reservation(call.reservation_path, version=0).header()
+    # If other calls have relied on the reservation, the worker must find it, or it could give up the call for an earlier run.
+    leaves_reservation = CALL_TIME_HEADER in call.headers
+    try:
+        return _send_unreserved(task, call.task_id, call.headers, call.send)
+    except BaseException as error:
+        leaves_reservation = False
+        call.report_unsent(error)
+        raise
+    finally:
+        if not leaves_reservation:
+            withdraw_task_later(task._coord_link, call.reservation_path, wanted)
 
 
 def _send_reserved(call: PreparedCall, reserved: KeyReserved) -> Any:
@@ -322,8 +364,10 @@ def _seconds_until(task: Singleton, when: Any) -> float:
     return (moment - datetime.now(UTC)).total_seconds()
 
 
-def _reserve_key(call: PreparedCall, connection: ProcessConnection, *, is_repeated: bool = False) -> KeyReserved | KeyTaken | None:
-    """Reserve the key, unless a task is queued or running.  Return None to publish without a reservation."""
+def _reserve_key(
+    call: PreparedCall, connection: ProcessConnection, *, is_repeated: bool = False
+) -> KeyReserved | KeyTaken | _Unchecked | None:
+    """Reserve the key, unless a task is queued or running.  Return None for a retry that is sent without a reservation."""
     task = call.task
     wanted = call.wanted
     try:
@@ -335,11 +379,9 @@ def _reserve_key(call: PreparedCall, connection: ProcessConnection, *, is_repeat
             # The session expired while the process was suspended, so the write was not applied.  Retry with a new session.
             single_call = replace(call, batch_outcome=None)
             return _reserve_key(single_call, task._coord_link.connection(), is_repeated=True)
-        _apply_on_unavailable(call, error)
-        return None
+        return _apply_on_unavailable(call, error)
     except errors.CoordError as error:
-        _apply_refusal(call, error)
-        return None
+        return _apply_refusal(call, error)
     except BaseException as error:
         _withdraw_interrupted(call, error)
         raise
@@ -364,33 +406,30 @@ def _is_replaced_retry(retry: PreparedCall, taken: KeyTaken) -> bool:
     return taken.queued is None or not retry.wanted.is_due_long_before(taken.queued)
 
 
-def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> None:
+def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> _Unchecked:
     """The cluster has not answered.  Raise `CoordUnavailable`, unless the call is to be sent without a reservation."""
     task = call.task
     may_be_reserved = not isinstance(error, errors.RetryableError)
-    if may_be_reserved:
-        withdraw_task_later(task._coord_link, call.reservation_path, call.wanted)
-
-    at_publish = task.singleton.on_unavailable[0]
-    if at_publish == "send" or call.wanted.is_retry:
-        return
+    if task.singleton._sends_in_outage or call.wanted.is_retry:
+        return _Unchecked(may_be_reserved)
 
     failure = not_sent(task.name, call.key, error)
     if may_be_reserved:
+        withdraw_task_later(task._coord_link, call.reservation_path, call.wanted)
         call.report_unsent(failure)
     raise failure from error
 
 
-def _apply_refusal(call: PreparedCall, error: errors.CoordError) -> None:
+def _apply_refusal(call: PreparedCall, error: errors.CoordError) -> _Unchecked:
     """The cluster has refused the reservation.  Raise, unless the call is to be sent without one."""
     task = call.task
     if not call.wanted.is_retry:
         if not isinstance(error, errors.LimitExceeded):
             raise error
-        at_publish = task.singleton.on_unavailable[0]
-        if at_publish != "send":
+        if not task.singleton._sends_in_outage:
             raise no_room(task.name, error) from error
     _throttled_log.warning("%s is sent without a check for duplicates: %s", task.name, error)
+    return _Unchecked(may_be_reserved=False)
 
 
 def _withdraw_interrupted(call: PreparedCall, error: BaseException) -> None:

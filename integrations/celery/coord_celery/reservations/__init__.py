@@ -14,6 +14,7 @@ Start with `reservation.py`, which has these functions.  The other modules have 
     read_first   a call that is probably a duplicate reads the reservation first, which saves a commit
     newest_call  a call that has replaced others leaves a record, because the broker may deliver their messages again
     stand_in     a call is sent although a task has its lock, because that task's worker may be dead
+    call_time    a call that could not reserve its key carries its time instead
     windows      a debounced task has windows instead of a reservation: they record which calls share a run
     replies      with `rpc://`, the callers of duplicates subscribe to the result
 """

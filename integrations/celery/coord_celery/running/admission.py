@@ -35,7 +35,7 @@ from coord_celery.paths import WORKFLOW_TASK, is_spare, task_ids_of
 from coord_celery.pool import arrival_order, time_limits
 from coord_celery.project import Project
 from coord_celery.revoked import is_revoked
-from coord_celery.running import debouncing, direct_calls, ending, replacing, results, standing_in
+from coord_celery.running import debouncing, direct_calls, ending, replacing, results, standing_in, unchecked
 from coord_celery.running.decide import (
     RUN,
     Action,
@@ -93,6 +93,7 @@ _BACKLOGS_MAX = 1_000
 
 def admit(run: Run, callers: Sequence[Run]) -> Outcome:
     """Return the outcome of a message.  If it is `WAIT`, the message is parked.  `callers`: the runs in this thread."""
+    unchecked.read_call_time(run)
     try:
         return _find_outcome(run, callers)
     except (errors.WrongType, errors.LimitExceeded) as error:
@@ -100,6 +101,7 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
             raise  # the task's own function has raised it
         return requeue(run.options, SingletonConflict(run.key, reason=f"the task cannot wait in the cluster: {error}"))
     except OUTAGE_ERRORS as error:
+        unchecked.on_outage(run)
         return requeue(run.options, CoordUnavailable(run.key, reason=errors.failure_reason(error)))
     finally:
         arrival_order.finish(run.request)
@@ -189,6 +191,8 @@ def _admit_from_broker(run: Run) -> Outcome:
         return outcome
     if (outcome := standing_in.check(run)) is not None:
         return outcome
+    if (outcome := unchecked.check(run)) is not None:
+        return outcome
     if (outcome := _check_timeout_and_join(run)) is not None:
         return outcome
     return _acquire(run)
@@ -256,6 +260,10 @@ def _acquire(run: Run) -> Outcome:
             return RUN
         if answer.reason == "done":  # a copy has run, or the task was sent again
             decision = run.check_copies()
+            message = _message_of(run)
+        elif answer.reason == "served":
+            assert answer.holder is not None
+            decision = unchecked.end_as_served(run, answer.holder)
             message = _message_of(run)
         elif decision is None or answer.reason == "copy":
             blocker = _find_blocker(run, answer)
@@ -430,6 +438,7 @@ def _job_of(run: Run, turn_key: str, to_park: tuple[str, Wait] | None, sleep_ms_
         checks_label=run.options._locks and may_have_copies,
         wait=wait,
         sleep_ms_max=sleep_ms_max,
+        called=() if run.call_time is None else run.call_time.moments,
     )
 
 
@@ -490,6 +499,7 @@ def _message_of(run: Run) -> Message:
         has_parent=bool(request.parent_id),
         has_rate=run.demand.has_rate,
         is_stand_in=standing_in.silent_holder(run) is not None,
+        is_unchecked=run.call_time is not None,
         joins=joined_id,
         has_one_need=len(run.demand.needs) == 1,
         workflow=_needed_workflow_lock(run),

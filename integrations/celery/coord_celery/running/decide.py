@@ -22,7 +22,7 @@ from celery.exceptions import Ignore
 from coord_celery.definition.options import GuardOptions
 from coord_celery.errors import CoordUnavailable, SingletonConflict, SingletonError
 
-#: The values of `Blocked.reason`, which explains them.  "done" is not among them: it needs no decision.
+#: The values of `Blocked.reason`, which explains them.  "done" and "served" are not among them: they need no decision.
 type Reason = Literal["copy", "full", "parked", "paused", "rate"]
 
 _DESCRIPTIONS: dict[Reason, str] = {"rate": "rate_limit is reached", "paused": "its limit is paused"}
@@ -93,8 +93,7 @@ def fail(error: Exception, path: str = "", other: str | None = None) -> Outcome:
 
 def requeue(options: GuardOptions, error: SingletonError) -> Outcome:
     """Return the outcome of a message that cannot wait in the cluster."""
-    _, policy_at_run = options.on_unavailable
-    if isinstance(error, CoordUnavailable) and policy_at_run == "fail":
+    if isinstance(error, CoordUnavailable) and options._fails_in_outage:
         return fail(error)
     return Outcome(Action.REQUEUE, value=error, other=error.holder_task_id, reason=error.reason or str(error))
 
@@ -123,6 +122,8 @@ class Message:
     has_rate: bool = False
     has_one_need: bool = True
     is_stand_in: bool = False
+    #: Whether it was sent without a check for duplicates, and may be served by another run (`unchecked.py`).
+    is_unchecked: bool = False
     #: The task whose result its publisher has told it to take.
     joins: str | None = None
     #: The lock of the workflow of which it is a step, if it needs that lock itself.
@@ -170,9 +171,14 @@ def decide(options: GuardOptions, message: Message, blocker: Blocker) -> Outcome
             return _decide_stand_in(options, message, blocker)
         if _joins_holder(message, blocker, policy):
             return Outcome(Action.JOIN, path=blocker.path, other=blocker.holder, timeout=options.wait_timeout)
-    if policy in ("skip", "fail") and _is_conflict(message, blocker):
+    if policy in ("skip", "fail") and _is_conflict(message, blocker) and not _waits_for_result(options, message):
         return _skip_or_fail(message, blocker, policy)
     return _wait(options, message, blocker, _waiting_max(options, message, blocker, policy))
+
+
+def _waits_for_result(options: GuardOptions, message: Message) -> bool:
+    """Whether the message waits for the holder of its lock, as its duplicate.  With a cooldown, that run may be long over."""
+    return message.is_unchecked and not options._cooldown_s
 
 
 def _conflict_policy(options: GuardOptions, blocker: Blocker) -> str:
@@ -274,7 +280,7 @@ def _waiting_max(options: GuardOptions, message: Message, blocker: Blocker, poli
 
 def _is_never_skipped(message: Message, blocker: Blocker, policy: str) -> bool:
     """Whether the message waits, however many other tasks wait already."""
-    if message.is_retry or message.has_waited:
+    if message.is_retry or message.has_waited or message.is_unchecked:
         return True
     # The task that waits may be the first message of a task that was sent again, or belong to the other project.
     if message.is_resent or blocker.shares_queue:

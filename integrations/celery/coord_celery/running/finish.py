@@ -40,13 +40,14 @@ from coord_celery.pool import arrival_order
 from coord_celery.pool.deferred_acks import is_unacknowledged
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_for_message
-from coord_celery.running import interruptions, results, retaking
+from coord_celery.running import interruptions, results, retaking, unchecked
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.task_message import TaskMessage, publish_again
 from coord_celery.waiting import parking
 from coord_core import errors
 from coord_core.client.jobs import Jobs, Part
+from coord_core.protocol.base import Moment
 
 logger = logging.getLogger("coord.celery")
 
@@ -82,6 +83,7 @@ def _start(run: Run) -> None:
     """Do what precedes the body of a run that has all its needs."""
     interruptions.mark_programs(run)
     run.has_started = True
+    unchecked.on_start(run)
     withdraw_reservation(run)
     acknowledge(run)
     if run.options._is_over_at_start:
@@ -188,7 +190,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
         if is_finished:
             _prevent_copies(run, id_to_record)
     finally:
-        release_locks(run, id_in_release, cooldown=cooldown, wait=waits_for_release)
+        release_locks(run, id_in_release, cooldown=cooldown, served=unchecked.served_by(run, state), wait=waits_for_release)
         arrival_order.finish(run.request)
 
     if not will_be_redelivered:
@@ -279,11 +281,18 @@ def release_at_start(run: Run) -> None:
 
 
 def release_locks(
-    run: Run, message_id: str | None = None, *, cooldown: float = 0, wait: bool = True, only_own: bool = False
+    run: Run,
+    message_id: str | None = None,
+    *,
+    cooldown: float = 0,
+    served: Moment | None = None,
+    wait: bool = True,
+    only_own: bool = False,
 ) -> None:
     """Release what the run holds.  With its own lock, record that the message with this id has run.
 
     `cooldown`: for how many seconds its own lock stays closed.  `only_own`: keep the shared limits.
+    `served`: see `Run.served`.
     `wait`: return only when the cluster has confirmed the release.  Otherwise the client logs errors.
     """
     if run.end_retaking is not None:
@@ -297,11 +306,12 @@ def release_locks(
         released, kept = own + shared, []
     if not own:
         cooldown = 0  # shared limits have none
+        served = None
 
     if not kept:
         run.remove_fence()
     if released:
-        _send_release(run, released, message_id, cooldown=cooldown, wait=wait)
+        _send_release(run, released, message_id, cooldown=cooldown, served=served, wait=wait)
 
     # Forget the grants only now, so that an interrupted release can be repeated.
     run.held = kept
@@ -309,12 +319,14 @@ def release_locks(
         run.borrowed = []
 
 
-def _send_release(run: Run, parts: list[Part], message_id: str | None, *, cooldown: float, wait: bool) -> None:
+def _send_release(
+    run: Run, parts: list[Part], message_id: str | None, *, cooldown: float, served: Moment | None, wait: bool
+) -> None:
     record = None
     if message_id is not None:
         record = (run_record_path(run.task, message_id), remembered_s(run.task, message_id))
     try:
-        Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, wait=wait)
+        Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, served=served, wait=wait)
     except errors.OutcomeUnknown as error:
         logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, error)
     except errors.CoordError as error:

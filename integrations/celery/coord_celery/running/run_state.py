@@ -19,11 +19,13 @@ from coord_celery.link import AppLink, ProcessConnection, ProducerConnection
 from coord_celery.messages import ATTEMPT_HEADER, FUNCTION_ERRORS_HEADER, ParkedHeader, Reservation, WindowHeader, message_id_of
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.pool.shared_state import LeaseFence, Slot
+from coord_celery.reservations.call_time import CallTime
 from coord_celery.running.decide import RUN, Action, Outcome
 from coord_celery.stamps import WorkflowRun, stamp_in
 from coord_celery.task_message import queue_of
 from coord_core import Grant, SessionView, errors
 from coord_core.client.jobs import Jobs, Part
+from coord_core.protocol.base import Moment
 from coord_core.protocol.jobs import PERMITS, RATE, Need
 from coord_core.protocol.locks import LockBroken
 
@@ -97,6 +99,10 @@ class Run:
     #: The id that the message shares with its copies (`copies.py`).  Set only if a copy may have run already.  Reset if the
     #: cluster has recorded the id before the end of this run.
     id_of_copies: str | None = None
+    #: Set if the call was sent without a check for duplicates, and may be given up for another run (`unchecked.py`).
+    call_time: CallTime | None = None
+    #: If this run finishes, it has served such calls until this moment.
+    served: Moment | None = None
     #: Whether a newer call has the reservation, while this message may still run (`replacing.py`).
     is_replaced: bool = False
     #: The locks and permits that the run holds.

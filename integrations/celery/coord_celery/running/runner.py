@@ -39,7 +39,7 @@ from coord_celery.messages import OBSERVED
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.pool.watchdog import LOST_SIGNAL
-from coord_celery.running import admission, direct_calls, ending, finish, interruptions
+from coord_celery.running import admission, direct_calls, ending, finish, interruptions, unchecked
 from coord_celery.running.decide import Action, fail
 from coord_celery.running.run_state import Guarded, Phase, Run, RunStack
 from coord_celery.setting_names import with_real_names
@@ -270,6 +270,7 @@ def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], A
     finally:
         run.depth -= 1
         if run.depth == 0 and is_last_attempt:
+            unchecked.after_body(run)
             ending.after_body(run)
 
 

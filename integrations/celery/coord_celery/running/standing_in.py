@@ -68,7 +68,7 @@ def _check_last_holder(run: Run, silent: SilentHolder, lock: LockState, reads: R
     if holder_state in (states.RETRY, WAITING):
         return None  # a task that a cold shutdown has stopped releases its lock, too.  It has the state RETRY, but no retry
     if holder_state in states.READY_STATES or last_hold is not None:
-        return _end_as_duplicate(run, holder_id)
+        return end_as_duplicate(run, holder_id, f"it is a duplicate of task {holder_id}, whose worker seemed to be dead")
     return None
 
 
@@ -78,11 +78,11 @@ def _last_token(lock: LockState) -> int | None:
     return lock.last.token
 
 
-def _end_as_duplicate(run: Run, other_task_id: str) -> Outcome:
+def end_as_duplicate(run: Run, other_task_id: str, reason: str) -> Outcome:
+    """Return the outcome of a call that was sent, although a task that has ended meanwhile has done its work."""
     run.request.callbacks = None
     run.request.errbacks = None
 
-    reason = f"it is a duplicate of task {other_task_id}, whose worker seemed to be dead"
     on_duplicate = getattr(run.options, "on_duplicate", "return")
     if on_duplicate == "ignore" or not _stores_result(run):
         return skip(reason, other=other_task_id)

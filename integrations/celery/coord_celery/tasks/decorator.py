@@ -39,7 +39,7 @@ def singleton_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]]
     max_wait: Seconds | None = None,
     limits: Sequence[Limit] = (),
     on_lost: str | None = None,
-    on_unavailable: tuple[str, str] = ("raise", "retry"),
+    on_unavailable: tuple[str, str] | None = None,
     bind: Bind = False,  # type: ignore[assignment]
     **celery_task_options: Any,
 ) -> Decorator[Bind]:
@@ -91,7 +91,7 @@ def limited_task[Bind: (Literal[True], Literal[False], bool) = Literal[False]](
     max_waiting: int | None = None,
     wait_timeout: Seconds | None = None,
     on_lost: str | None = None,
-    on_unavailable: tuple[str, str] = ("raise", "retry"),
+    on_unavailable: tuple[str, str] | None = None,
     bind: Bind = False,  # type: ignore[assignment]
     **celery_task_options: Any,
 ) -> Decorator[Bind]:

@@ -328,7 +328,7 @@ class GuardedTask(Task):  # type: ignore[misc]
             result = sync_user.apply_async((7,), countdown=60)
 
         Takes the arguments of Celery's `apply_async`, and raises its exceptions.  A singleton task also raises `DuplicateTask` with
-        `on_duplicate="raise"`, and `CoordUnavailable` if the cluster does not answer.  In both cases nothing was sent.
+        `on_duplicate="raise"`, and `CoordUnavailable` in an outage if `on_unavailable` says so.  In both cases nothing was sent.
         """
         positional_names = ("producer", "link", "link_error", "shadow")
         options.update(zip(positional_names, more, strict=False))

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coord_celery.adapter.request import acknowledge_soon
-from coord_celery.link import NO_SESSION, SESSION_WAIT_S
+from coord_celery.link import NO_SESSION, SESSION_WAIT_S, waiting_for_session
 from coord_celery.pool.shared_state import LeaseFence, SharedState
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
@@ -73,12 +73,13 @@ class WorkerSession:
             self._thread.join()
 
     def client(self) -> Client:
-        deadline_s = time.monotonic() + SESSION_WAIT_S
-        while (client := self._client) is None:
-            if self._stopping or time.monotonic() > deadline_s:
-                raise errors.Unavailable(NO_SESSION)
-            # Poll instead of using an Event: with gevent, an OS thread cannot wait for an Event of another thread's greenlets.
-            time.sleep(_POLL_S)
+        with waiting_for_session(self.settings) as left_s:
+            deadline_s = time.monotonic() + min(SESSION_WAIT_S, left_s)
+            while (client := self._client) is None:
+                if self._stopping or time.monotonic() > deadline_s:
+                    raise errors.Unavailable(NO_SESSION)
+                # Poll instead of using an Event: with gevent, an OS thread cannot wait for an Event of another thread's greenlets.
+                time.sleep(_POLL_S)
         return client
 
     def dispatcher_client(self) -> Client:

@@ -13,6 +13,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from coord_celery.adapter.sending import Send
 from coord_celery.messages import random_id
+from coord_celery.publishing.outage import limited_wait
 from coord_celery.stamps import CHORD_UNLOCK, RECEIPT_STAMP, RUN_STAMP, STEP_STAMP, WorkflowRun, stamp_of_call, with_stamps
 from coord_celery.workflows import pending
 from coord_celery.workflows.holding import Holding, current
@@ -69,9 +70,10 @@ def _record_pending_step(
         parent.deferred.append(record_late)
         return pending.NO_RECEIPT
     try:
-        receipt = pending.add(link.client(), run, step_id, delay_s)
-        if extends_lock:
-            pending.keep_lock(link.client(), run, delay_s)
+        with limited_wait(link):
+            receipt = pending.add(link.client(), run, step_id, delay_s)
+            if extends_lock:
+                pending.keep_lock(link.client(), run, delay_s)
     except errors.CoordError as error:
         logger.warning("a step of the workflow %s is sent, but its record was not confirmed: %s", run.path, error)
         if parent is not None:
