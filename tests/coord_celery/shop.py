@@ -293,6 +293,10 @@ def declare_tasks(app):
         work(self, None)
         os.kill(os.getpid(), signal.SIGKILL)
 
+    @singleton_task(app, shared=False, bind=True, unique_on=("name",), ignore_result=True, on_success=lambda task, *_: linger(task))
+    def lingering(self, name, linger=None):
+        return work(self, None)
+
     @singleton_task(app, shared=False, bind=True, unique_on=("name",), on_lost="raise")
     def guarded_by_exception(self, name, gate=None):
         return work(self, gate)

@@ -178,7 +178,7 @@ def test_each_signal_has_at_most_one_handler_of_the_plugin(app):
 
 def test_only_the_adapter_uses_private_names_of_celery():
     """These few are Python's, and one of wrapt, which `test_every_call_served.py` tests."""
-    of_python = {"_exit", "_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop"}
+    of_python = {"_exit", "_getframe", "_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop"}
     assert foreign_private_names(OTHERS) == of_python | {"_self_wrapper"}
 
 

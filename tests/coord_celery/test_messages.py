@@ -45,6 +45,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
         "FORMER_HEADER": "coord_former",
         "REDELIVERIES_HEADER": "coord_redeliveries",
         "FUNCTION_ERRORS_HEADER": "coord_function_errors",
+        "REPEATS_HEADER": "coord_repeats",
         "PARKED_HEADER": "coord_called",
         "JOINED_HEADER": "coord_joined",
         "STAND_IN_HEADER": "coord_stands_in",

@@ -126,12 +126,12 @@ def test_workflow_with_a_step_that_is_not_due_loses_its_lock_after_one_ttl(make_
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("pool", "way"), [("threads", BREAK), ("gevent", KILL)])
-def test_next_call_waits_for_a_step_that_its_pool_cannot_stop(make_shop, background, pool, way):
-    """The step asks whether it may continue, and then cleans up for longer than its neighbour needs to end."""
+def test_next_call_waits_for_a_step_that_cleans_up_in_a_thread(make_shop, background, pool, way):
+    """The step is stopped, and then cleans up for longer than its neighbour needs to end."""
     shop = make_shop(ttl=str(HOUR_S))
     shop.start_worker("-c", "3", "-P", pool, *STEPS)
     gates = shop.gate(), shop.gate()
-    steps = [step(shop, f"old {number}", "checking_step", gate=gate) for number, gate in enumerate(gates)]
+    steps = [step(shop, f"old {number}", "cleaning_step", gate=gate) for number, gate in enumerate(gates)]
     singleton_workflow(group(steps), "nightly", hold=HOUR_S).delay()
     task_id = started(shop, "old 0")[0]["task_id"]
     started(shop, "old 1")
@@ -150,8 +150,8 @@ def test_next_call_waits_for_a_step_that_its_pool_cannot_stop(make_shop, backgro
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("pool", "name"), [("threads", "guarded"), ("solo", "guarded_regardless"), ("gevent", "guarded")])
-def test_end_of_a_workers_session_waits_for_a_task_that_its_pool_cannot_stop(make_shop, background, pool, name):
+@pytest.mark.parametrize(("pool", "name"), [("threads", "guarded_regardless"), ("solo", "guarded_regardless")])
+def test_end_of_a_workers_session_waits_for_a_task_that_is_not_stopped(make_shop, background, pool, name):
     shop = make_shop()
     worker = shop.start_worker("-c", "2", "-P", pool)
     gate = shop.gate()

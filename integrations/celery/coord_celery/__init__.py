@@ -70,14 +70,15 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     spare          A call that was skipped because a task with its key already waits, and is parked behind that task.  It runs only
                    if that task is revoked, expires or fails before its start (`waiting/parking.py`).
     requeue        A worker sends a message *back* to the broker with a delay, for example in an outage.  That is no retry.
+    repeat         The message with which a worker sends a task again that it has stopped at a lost session (`running/repeats.py`).
     resend         A duplicate's publisher sends the queued task *again*, as its message may be lost (`publishing/sent_again.py`).
     delivery       The name under which a pool process asks the main process to acknowledge a message (`pool/deferred_acks.py`).
     ticket         The place of a message in its worker's order of arrival (`pool/arrival_order.py`), or of a debounced call among
                    the calls of its key.
     slot           The part of a worker's shared memory in which one pool process, or *child*, records its session and its fence.
     fence          A `LeaseFence`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.
-                   `Run.add_fence` sets it before the request for a lock, and `pool/watchdog.py` enforces it.  It has nothing to
-                   do with the fencing token.
+                   `Run.add_fence` sets it before the request for a lock, and `pool/watchdog.py` or `worker/stopper.py` enforces
+                   it.  It has nothing to do with the fencing token.
     project        An app's name and broker.  Tasks of two projects can share a lock, but are never duplicates (`project.py`).
 """
 

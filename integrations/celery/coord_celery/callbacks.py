@@ -11,9 +11,9 @@ from typing import Any
 from celery import Celery, Task, states
 from celery.exceptions import InvalidTaskError, NotRegistered, TaskRevokedError
 
-from coord_celery.adapter.request import DELIVERY, Duties, PoolProcesses, use_request
+from coord_celery.adapter.request import DELIVERY, Duties, PoolProcesses, is_reporting_stop, use_request
 from coord_celery.adapter.sending import Send
-from coord_celery.adapter.tracer import Tracer, wrap_tracer
+from coord_celery.adapter.tracer import Tracer, outcome_of_stop, wrap_tracer
 from coord_celery.copies import acknowledge_former
 from coord_celery.definition.declaration import check_plain
 from coord_celery.definition.stacked import log_if_stacked
@@ -22,16 +22,17 @@ from coord_celery.events.observer import Observer
 from coord_celery.events.recorder import Recording
 from coord_celery.messages import OBSERVED, PARKED_HEADER, forget_waiting, turn_keys
 from coord_celery.pool.arrival_order import give_ticket
+from coord_celery.pool.stoppable import Stopped
 from coord_celery.publishing.monitored import is_in_beat
 from coord_celery.publishing.publish import send_call
 from coord_celery.publishing.recorded import send_recorded
-from coord_celery.running import runner
+from coord_celery.running import interruptions, repeats, runner
 from coord_celery.running.unstarted import abandon, keeps_result
 from coord_celery.stamps import stamp_in
 from coord_celery.task_message import receive
 from coord_celery.tasks import hooks
 from coord_celery.tasks.task import GuardedTask
-from coord_celery.worker.stopped_tasks import StoppedTasks
+from coord_celery.worker.stopped_tasks import StoppedTasks, explain_exception
 from coord_celery.workflows import pending, steps
 from coord_celery.workflows.sending import send_step
 
@@ -74,8 +75,12 @@ def on_pool_process_end() -> None:
 def trace(task: Task, tracer: Tracer, task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
     """Handle one message with Celery's tracer, under the locks that it needs."""
     if isinstance(task, GuardedTask):
+        interruptions.forget_progress(task)
         tracer = partial(runner.trace, tracer)
-    return steps.trace(task, tracer, task_id, args, kwargs, request)
+    try:
+        return steps.trace(task, tracer, task_id, args, kwargs, request)
+    except Stopped as stopped:
+        return outcome_of_stop(explain_exception(task.name, task_id, stopped))
 
 
 def on_ended(task: Task, task_id: str, state: str | None, result: Any) -> None:
@@ -108,6 +113,7 @@ def prepare(
             defers_ack=defers_ack,
             pool_processes=pool_processes if defers_ack else None,
             keeps_result=keeps_result,
+            repeat=repeats.repeat,
             record=record,
             observe=observe,
         )
@@ -167,9 +173,9 @@ def _end_waiting(request: Any, *, is_step: bool) -> None:
 
 
 def on_failed(request: Any, error: BaseException | None, *, comes_again: bool) -> None:
-    """End the message of a pool process that was killed, perhaps before its task has started.  In other pools, `trace` ends it."""
+    """End the message of a task that coord has stopped, or whose pool process was killed.  `trace` ends all others."""
     task = request.task
-    if not task.app.coord_link.has_pool_processes:
+    if not (task.app.coord_link.has_pool_processes or is_reporting_stop.get()):
         return
     if stamp_in(request.request_dict) and not comes_again:
         steps.on_killed(request, error)

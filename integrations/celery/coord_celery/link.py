@@ -27,6 +27,7 @@ from celery import Celery
 
 from coord_celery.pool.deferred_acks import send_ack
 from coord_celery.pool.shared_state import STATE_VARIABLE, LeaseFence, Renewals, SharedState, Slot, StopCause, boottime_ns
+from coord_celery.pool.stoppable import Stoppable
 from coord_celery.pool.watchdog import SIGNALS
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
@@ -56,13 +57,13 @@ class ProcessConnection(Protocol):
     def client(self) -> Client:
         """Return a client with a session.  Raises `CoordError` if there is none."""
 
-    def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
-        """Set what to do with this process, or the task with this key, when the lease ends.  Call it before requesting a lock.
+    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[[], None] | None:
+        """Set what to do with this process, or with this task of it, when the lease ends.  Call it before requesting a lock.
 
         Returns a function that does it at once, on any thread; None if the task is not stopped.
         """
 
-    def remove_fence(self, fence: LeaseFence) -> None:
+    def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
         """Undo `add_fence`, when the lock is released."""
 
     def acknowledge(self, delivery: str) -> None:
@@ -246,10 +247,10 @@ class ProducerConnection:
             start_thread(partial(_close, former), "coord-close")  # the cluster may not answer
         return client
 
-    def add_fence(self, fence: LeaseFence, key: str) -> None:
+    def add_fence(self, fence: LeaseFence, task: Stoppable) -> None:
         """Does nothing: no main process watches this one."""
 
-    def remove_fence(self, fence: LeaseFence) -> None:
+    def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
         """Does nothing: no main process watches this one."""
 
     def acknowledge(self, delivery: str) -> None:
@@ -315,14 +316,14 @@ class PoolChildConnection:
             finally:
                 self._opening.release()
 
-    def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
+    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[[], None] | None:
         if not fence:
             return None
         self._fences.append(fence)
         self._write_fence()
         return partial(self._stop_process, LeaseFence.ABORT if fence is LeaseFence.RETAKE else fence)
 
-    def remove_fence(self, fence: LeaseFence) -> None:
+    def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
         if fence:
             self._fences.remove(fence)
             self._write_fence()

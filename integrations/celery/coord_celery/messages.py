@@ -57,6 +57,9 @@ ATTEMPT_HEADER = "coord_attempt"
 #: How many of these requeues were for an error in a key or limit function.
 FUNCTION_ERRORS_HEADER = "coord_function_errors"
 
+#: How often coord has stopped the task and sent this message again (`running/repeats.py`).
+REPEATS_HEADER = "coord_repeats"
+
 #: For how many seconds workers had kept the task's earlier messages unacknowledged.
 HELD_HEADER = "coord_held"
 
@@ -124,6 +127,7 @@ _PER_MESSAGE_HEADERS = frozenset(
         CONDITION_HEADER,
         ATTEMPT_HEADER,
         FUNCTION_ERRORS_HEADER,
+        REPEATS_HEADER,
         PARKED_HEADER,
         JOINED_HEADER,
         PROJECT_HEADER,
@@ -140,6 +144,22 @@ _PER_MESSAGE_HEADERS = frozenset(
         TICKET,
         STAND_IN_HEADER,
         SPARE_HEADER,
+    }
+)
+
+#: Headers that say how a message has waited for its start, or on which condition it starts.  They do not apply to its repeat.
+ADMISSION_HEADERS = frozenset(
+    {
+        CALL_TIME_HEADER,
+        DEADLINE_HEADER,
+        DUPLICATE_HEADER,
+        FUNCTION_ERRORS_HEADER,
+        JOINED_HEADER,
+        LINE_HEADER,
+        PARKED_HEADER,
+        PROJECT_HEADER,
+        SPARE_HEADER,
+        STAND_IN_HEADER,
     }
 )
 
@@ -256,6 +276,12 @@ def turn_keys(headers: Any) -> set[str]:
     if isinstance(second_key, str):
         keys.add(second_key)
     return keys
+
+
+def repeats_of(headers: Any) -> int:
+    """Return how often coord has stopped the task of this message, and sent it again."""
+    count = (headers or {}).get(REPEATS_HEADER)
+    return count if isinstance(count, int) else 0
 
 
 def random_id() -> str:

@@ -45,6 +45,12 @@ def records(app):
     return app.coord_link.client().list_locks("/celery/replaced/", kinds=("value",)).rows
 
 
+def expire_records(app):
+    """An hour has passed since the last start."""
+    for row in records(app):
+        app.coord_link.client().value(row.path[row.path.index("/celery/") :]).delete()
+
+
 @pytest.fixture
 def record_ttls(monkeypatch):
     """The TTLs with which records of replaced or revoked calls were written, in days."""
@@ -187,6 +193,7 @@ def test_interrupted_call_runs_again_after_a_holder_that_is_no_newer_call(app, d
     interrupt(sync, old, monkeypatch)
     new = message_of(sync, "new")
     interrupt(sync, new, monkeypatch)
+    expire_records(app)
     with connect(app.conf.coord_url) as program:
         if holder == "another program":
             lock = program.lock(sync.coord_options._gate_path(sync.name, sync.coord_key((7,), {})), label="backup")
@@ -206,6 +213,7 @@ def test_newest_of_several_interrupted_calls_runs_last(app, declare, ran, monkey
     for text in "abc":
         messages.append(message_of(sync, text))
         interrupt(sync, messages[-1], monkeypatch)
+    expire_records(app)
     with lock_of(sync, 7, label=run(sync, messages[0], redelivered=True)):
         for message in messages[1:]:
             run(sync, message, redelivered=True)
@@ -290,11 +298,11 @@ def test_replaced_call_runs_if_the_newer_one_is_revoked_while_it_waits(app, decl
     assert ran == ["old"]
 
 
-def test_call_that_has_replaced_nothing_leaves_no_record(app, declare):
+def test_call_that_has_replaced_nothing_leaves_a_record_only_for_an_hour(app, declare, record_ttls):
     sync = declare(on_duplicate="replace")
     for text in "ab":
         run(sync, message_of(sync, text))
-    assert not records(app)
+    assert (len(records(app)), record_ttls) == (1, [0, 0])
 
 
 def test_record_lasts_as_long_as_the_reservation_of_any_replaced_call_would(declare, record_ttls):

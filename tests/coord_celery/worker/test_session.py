@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from coord_celery.pool.shared_state import LeaseFence, SharedState
+from coord_celery.pool.shared_state import SharedState
 from coord_celery.worker.session import WorkerSession
 
 from coord_core import errors
@@ -73,15 +73,6 @@ def test_worker_keeps_its_client_while_the_nodes_report_an_outage(monkeypatch: p
     client = SimpleNamespace(wait_connected=wait_connected)
     monkeypatch.setattr("coord_celery.worker.session.Client", lambda cluster: client)
     assert WorkerSession(SimpleNamespace(cluster=None), None)._open_session() is client
-
-
-def test_worker_that_cannot_raise_lock_lost_in_its_tasks_logs_that_once(caplog: pytest.LogCaptureFixture):
-    """This applies to the pools threads and solo.  With on_lost="abort", the default, no task expects an exception."""
-    session = session_of(None)
-    for fence in (LeaseFence.ABORT, LeaseFence.RAISE, LeaseFence.RAISE):
-        session.add_fence(fence, "user_id=7")
-    (record,) = caplog.records
-    assert record.message.startswith('on_lost="raise" has no effect in the pools threads and solo')
 
 
 def test_worker_never_reuses_a_session_id_and_records_its_cluster_id(tmp_path):

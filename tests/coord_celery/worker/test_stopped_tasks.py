@@ -12,7 +12,7 @@ from celery import Celery, states
 from celery.exceptions import WorkerLostError
 from coord_celery import singleton_workflow
 from coord_celery.monitoring.problem import explain_error
-from coord_celery.pool.shared_state import LeaseFence, SharedState, StopCause, process_started
+from coord_celery.pool.shared_state import LeaseFence, Progress, SharedState, StopCause, process_started
 from coord_celery.pool.watchdog import enforce
 from coord_celery.settings import Settings
 from coord_celery.worker.child_monitor import ChildMonitor
@@ -25,7 +25,7 @@ from tests.support.tiers import slow
 from tests.support.waiting import until
 
 S = 1_000_000_000
-GUARDED = "tests.coord_celery.shop.guarded"
+GUARDED = "tests.coord_celery.shop.in_turn"
 NOT_RENEWED = "because its worker could not renew its session for 13 s (coord_session_ttl is 15 s)"
 
 
@@ -50,7 +50,8 @@ class Pool:
             os.waitid(os.P_PID, self.process.pid, os.WEXITED | os.WNOWAIT)
 
     def explain(self):
-        return self.stopped.explain("shop.rebuild", "id-1", self.process.pid, self.accepted_s)
+        stop = self.stopped.explain("shop.rebuild", "id-1", self.process.pid, self.accepted_s)
+        return stop and stop.text
 
 
 @pytest.fixture
@@ -90,6 +91,18 @@ def test_step_whose_own_lease_ends_names_its_workflow(pool):
     pool.slot.set_deadline(3 * S)
     enforce(pool.state, 3 * S)
     assert pool.explain().endswith(REASONS[StopCause.WORKFLOW_NOT_RENEWED])
+
+
+@pytest.mark.parametrize("progress", Progress)
+def test_worker_learns_how_far_the_killed_run_had_got(pool, progress):
+    pool.slot.set_progress(progress)
+    enforce(pool.state, 8 * S)
+    pool.stopped.record(pool.slot)
+    pool.slot.free()
+    stop = pool.stopped.explain("shop.rebuild", "id-1", pool.process.pid, pool.accepted_s)
+    assert stop.is_session_lost
+    assert (stop.has_successor, stop.has_result) == (progress is Progress.HAS_SUCCESSOR, progress is Progress.HAS_RESULT)
+    assert pool.state.claim().progress is Progress.NONE
 
 
 def test_signal_for_lock_lost_is_no_kill(pool):
@@ -172,7 +185,8 @@ def own_lines(worker, result):
 
 
 def start_runs(shop, *names):
-    results = [shop.task("guarded").delay(name, shop.gate()) for name in names]
+    """Each call of this task is distinct work, so coord does not repeat it."""
+    results = [shop.task("in_turn").delay(name, shop.gate()) for name in names]
     return results, [shop.run_of(result.id).pid for result in results]
 
 
@@ -235,7 +249,7 @@ def test_broken_lock_and_ended_session_are_named(make_shop):
     shop = make_shop(ttl="60")
     worker = shop.start_worker("-c", "2")
     (broken, ended), _ = start_runs(shop, "a", "b")
-    lock = shop.lock("guarded", 'name="a"')
+    lock = shop.lock("in_turn", 'name="a"')
     holder = lock.holder()
 
     lock.break_(holder.token, "it hangs", wait=True)

@@ -12,7 +12,7 @@ from celery import current_app
 
 def log_event(event, task, call):
     line = {"event": event, "call": call, "token": task.request.get("coord_token"), "task_id": task.request.id}
-    line |= {"pid": os.getpid(), "worker": os.getppid(), "at": time.monotonic_ns()}
+    line |= {"key": call, "pid": os.getpid(), "worker": os.getppid(), "at": time.monotonic_ns()}
     with open(os.environ["SHOP_LOG"], "a") as log:
         log.write(json.dumps(line) + "\n")
 
@@ -28,19 +28,19 @@ def work(self, call, gate=None, blocks_s=0):
     return call
 
 
-def work_while_allowed(self, call, gate):
-    """Work until the lock is taken away, and then clean up until the gate is open."""
+def clean_up_when_stopped(self, call, gate):
+    """Work until coord stops the step, and then clean up until the gate is open."""
     log_event("start", self, call)
     try:
         while True:
-            coord_celery.check_workflow(self)
             time.sleep(0.05)
-    except coord_celery.LockLost:
+    finally:
         work(self, call, gate)
-        raise
 
 
+current_app.task(name="cleaning_step", bind=True)(clean_up_when_stopped)
 current_app.task(name="step", bind=True)(work)
 current_app.task(name="safe_step", bind=True, acks_late=True, reject_on_worker_lost=True)(work)
-current_app.task(name="checking_step", bind=True)(work_while_allowed)
 coord_celery.singleton_task(name="single_step", bind=True, key="all", scope="running")(work)
+coord_celery.singleton_task(name="unique_step", bind=True, unique_on=("call",))(work)
+current_app.task(name="retried_step", bind=True, acks_late=True, retry_on_worker_lost=True, default_retry_delay=0)(work)

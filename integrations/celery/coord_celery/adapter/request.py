@@ -9,13 +9,14 @@ The class does up to four things for a task (`Duties`):
 
 It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis (`redis_faults.py`).  And it
 reports a task as revoked if the process that should run it has found that out (`Revoked`).  If coord has killed the task's
-process, the task's `WorkerLostError` says so.
+process, the task's `WorkerLostError` says so, unless the task is sent again.
 """
 
 import contextlib
 import logging
 import os
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
@@ -23,12 +24,12 @@ from weakref import WeakValueDictionary
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import Task
-from celery.exceptions import Ignore, Reject, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Ignore, Reject, Retry, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker import state as worker_state
 
 from coord_celery.adapter.redis_faults import has_redis_failed_task
-from coord_celery.adapter.tracer import attached_to
+from coord_celery.adapter.tracer import Stop, attached_to, stop_in
 
 logger = logging.getLogger("coord.celery")
 
@@ -56,6 +57,10 @@ _unstarted: WeakValueDictionary[str, CoordRequest] = WeakValueDictionary()
 #: learns of the start, and then Celery forgets the request.  Its message would never be acknowledged, and be redelivered when the
 #: worker exits.
 _accepted: dict[str, CoordRequest] = {}
+
+
+#: True while Celery handles the loss of a task that coord has stopped.  Outside prefork, the task's own thread does that.
+is_reporting_stop = ContextVar("is_reporting_stop", default=False)
 
 
 class Revoked(Ignore):  # type: ignore[misc]
@@ -117,8 +122,11 @@ class Duties:
     #: is no reason to change the `Request` of a plain task.
     lost_after_success: Callable[[Any], None] | None = field(default=None, compare=False)
     #: Is called for a task whose pool process is lost, with its name and id, the pid, and when the process has accepted it.
-    #: Returns the text of the task's error; None to keep Celery's.
-    explain_loss: Callable[[str, str, int, float], str | None] | None = field(default=None, compare=False)
+    #: Returns None unless coord has killed it.
+    explain_loss: Callable[[str, str, int, float], Stop | None] | None = field(default=None, compare=False)
+    #: Is called for a task that coord has stopped, with the task, its `Context`, the stop, and a function that requeues the message
+    #: if that is not acknowledged.  Returns the details of this run's end if Celery has nothing to do; None for Celery's handling.
+    repeat: Callable[[Task, Any, Stop, Callable[[], object] | None], Any] | None = None
 
 
 class CoordRequest:
@@ -139,6 +147,8 @@ class CoordRequest:
     _on_ack: Callable[..., Any]
     _announce_revoked: Callable[..., None]
     _already_cancelled: bool
+    _already_revoked: bool
+    _context: Any
     _eventer: Any
 
     #: Whether the message is acknowledged when the task starts.
@@ -235,20 +245,28 @@ class CoordRequest:
         """Acknowledge, because the pool process may be dead.  After a cold shutdown the message goes back to the broker instead."""
         _accepted.pop(self.request_dict.get(DELIVERY, ""), None)
         self._details = attached_to(exc_info)
-        exc_info = self._with_cause_of_loss(exc_info)
+        stop = self._stop_behind(exc_info)
+        if stop is not None and stop_in(exc_info) is None:
+            exc_info = _failure_with(WorkerLostError(stop.text))
         error = _error_of(exc_info)
+        token = is_reporting_stop.set(stop is not None)
         try:
             if isinstance(error, Revoked):
                 self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
                 return None
-            if reason := self._reason_to_requeue(error):
+            if reason := self._reason_to_requeue(error, stop):
                 logger.warning("task %s goes back to the broker: %s", self.id, reason)
                 worker_state.task_ready(self)
                 self.reject(requeue=True)
                 self._observation = None
                 return None
+            if stop is not None and (substitute := self._instead_of_loss(stop, error)) is not None:
+                exc_info = substitute
+                if not self._details or not self._details.comes_again:
+                    error = _error_of(exc_info)
             return super().on_failure(exc_info, *args, **options)  # type: ignore[misc]
         finally:
+            is_reporting_stop.reset(token)
             if self._is_deferred and not (self._already_cancelled or self.acknowledged):
                 self.acknowledge()
             if self._recording is not None:
@@ -270,23 +288,34 @@ class CoordRequest:
         """Whether the task has ended with this error only because the worker has cancelled it, as in a cold shutdown."""
         return self._already_cancelled and isinstance(error, Terminated | SystemExit)
 
-    def _with_cause_of_loss(self, exc_info: Any) -> Any:
-        """Return the failure, or another `WorkerLostError` in its place if coord has killed the task's process."""
+    def _stop_behind(self, exc_info: Any) -> Stop | None:
+        """Return None unless coord has caused this failure, by stopping the task."""
         explain = self.coord_duties.explain_loss
         if explain is None or self.worker_pid is None:
-            return exc_info
+            return stop_in(exc_info)
         if not isinstance(_error_of(exc_info), WorkerLostError):
-            return exc_info
-        text = explain(self.task.name, str(self.id), self.worker_pid, self._accepted_s)
-        if text is None:
-            return exc_info
-        try:
-            raise WorkerLostError(text) from None
-        except WorkerLostError:
-            return ExceptionInfo()
+            return None
+        return explain(self.task.name, str(self.id), self.worker_pid, self._accepted_s)
 
-    def _reason_to_requeue(self, error: BaseException) -> str | None:
-        if isinstance(error, WorkerLostError) and self._was_stopped_before_its_body():
+    def _instead_of_loss(self, stop: Stop, error: BaseException) -> Any:
+        """If another message goes on with a stopped task, return a failure for which Celery only acknowledges this one."""
+        duties = self.coord_duties
+        if duties.repeat is None or self._already_cancelled or self._already_revoked:
+            return None
+        if stop.has_successor:
+            if duties.lost_after_success is not None:
+                duties.lost_after_success(self)
+            return _failure_with(Retry(exc=error))
+
+        give_back = None if self.acknowledged else partial(self.reject, requeue=True)
+        details = duties.repeat(self.task, self._context, stop, give_back)
+        if details is None:
+            return None
+        self._details = details
+        return _failure_with(Ignore(stop.text))
+
+    def _reason_to_requeue(self, error: BaseException, stop: Stop | None) -> str | None:
+        if isinstance(error, WorkerLostError) and self._was_stopped_before_its_body(stop):
             return "its process was stopped before it had its lock"
         if self.acknowledged or not self.task.acks_late:
             return None
@@ -330,10 +359,12 @@ class CoordRequest:
         if renewer is not None and not self.message.acknowledged:
             renewer.on_acknowledgement_delayed(self)
 
-    def _was_stopped_before_its_body(self) -> bool:
+    def _was_stopped_before_its_body(self, stop: Stop | None) -> bool:
         """Whether the lease of the task's process has ended while the process was requesting the lock."""
         pool_processes = self.coord_duties.pool_processes
-        if pool_processes is None or not pool_processes.has_lost_lease():
+        if pool_processes is None:
+            return False
+        if not (stop is not None and stop.is_session_lost) and not pool_processes.has_lost_lease():
             return False
         pool_processes.read()
         return not (self._has_started or self.acknowledged)
@@ -422,6 +453,13 @@ def _pop_request(name: str) -> CoordRequest | None:
     request = _unstarted.pop(name, None)
     _accepted.pop(name, None)
     return request
+
+
+def _failure_with(error: Exception) -> Any:
+    try:
+        raise error from None
+    except type(error):
+        return ExceptionInfo()
 
 
 def _error_of(exc_info: Any) -> BaseException:

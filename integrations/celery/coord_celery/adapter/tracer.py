@@ -5,18 +5,33 @@ passes on to the worker's main process.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn
 
 from billiard.einfo import ExceptionInfo
 from celery import Task, states
 from celery.app import trace
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, WorkerLostError
 
 #: Is called with the task id, the arguments, the keyword arguments and the fields of the request.  Returns the outcome.
 Tracer = Callable[[str, Any, Any, Any], Any]
 
 _ATTRIBUTE = "__trace__"
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """Why coord has stopped a task, and how far its run had got."""
+
+    #: The text of the task's error.
+    text: str
+    #: Whether its worker could not renew its session.  False if an operator is the cause.
+    is_session_lost: bool
+    #: Whether it had published its retry or its replacement.
+    has_successor: bool = False
+    #: Whether it had stored its result, and was in a hook.
+    has_result: bool = False
 
 
 class _Wrapper:
@@ -84,6 +99,24 @@ def drop_traceback_of_ignore(outcome: Any) -> None:
     """Drop the traceback if the task has raised `Ignore`: sending it to the main process takes milliseconds."""
     if isinstance(outcome.retval, ExceptionInfo) and outcome.retval.type is Ignore:
         outcome.retval.tb = None
+
+
+def outcome_of_stop(stop: Stop) -> Any:
+    """Return the outcome of a task that coord has stopped in a thread or greenlet.  Celery treats it like a lost pool process.
+
+    Call it while the exception is being handled: its traceback shows where the task was.
+    """
+    try:
+        raise WorkerLostError(stop.text)
+    except WorkerLostError as error:
+        failure = ExceptionInfo()
+        failure.coord_stop = stop
+        return trace.trace_ok_t(failure, trace.TraceInfo(states.FAILURE, error), 0.0, None)
+
+
+def stop_in(failure: object) -> Stop | None:
+    """Main process: return what `outcome_of_stop` has put into an `ExceptionInfo`."""
+    return getattr(failure, "coord_stop", None)
 
 
 class _Runtime(float):

@@ -197,7 +197,7 @@ async def _free_key(visit: Visit) -> Proposal:
         consequences = (
             f"The task {task_id} is stopped, as its option on_lost says, and fails. The next task with this key starts when it has "
             "stopped, or its lease has ended.",
-            'A task in the pools threads or solo, or with on_lost="ignore", is not killed. Unless it calls self.coord.check(), it '
+            'A task with on_lost="ignore" is not stopped. Outside the prefork pool, a blocking call delays the stop. The task '
             "may then run beside the next one.",
         )
         command = f"{command_line('coord locks break', path)} --token {holder.token} --wait --reason REASON"

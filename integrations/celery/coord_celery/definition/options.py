@@ -57,9 +57,8 @@ class GuardOptions:
     max_waiting: int | None = None
     #: Seconds after which a waiting task fails with SingletonConflict.  None: it waits for as long as it takes.
     wait_timeout: _Duration | None = None
-    #: What to do if the worker cannot renew its session.  "abort": kill the pool process before the lock expires.  "raise": raise
-    #: LockLost in the task.  "ignore": let the task continue.  The pools threads and solo always let it continue, and so do gevent
-    #: and eventlet with "abort".
+    #: What to do if the worker cannot renew its session.  "abort": stop the task before the lock expires, and send it again if its
+    #: calls are duplicates.  "raise": raise LockLost in the task.  "ignore": let the task continue.
     #: None: "abort", but a task that holds only permits of limits above 1 goes on, and takes them again.
     on_lost: str | None = None
     #: What to do if coord does not answer: (at publish "raise" or "send", at run "retry" or "fail").  None: ("send", "retry"),
@@ -130,6 +129,11 @@ class GuardOptions:
         if self._conflict != "wait":
             return False
         return self._locks or bool(self.limits)
+
+    @property
+    def _calls_are_duplicates(self) -> bool:
+        """Whether one run can stand for another call with its key.  Otherwise each call is distinct work, and is not repeated."""
+        return False
 
     def _limit_of(self, call: Call) -> int | None:
         """Return how many runs the key of this call can have at a time; None if it has no permits."""
@@ -279,6 +283,10 @@ class SingletonOptions(GuardOptions):
         if self._merges_waiting or self._drops_older_calls:
             return False
         return self._conflict == "wait" and self._locks
+
+    @property
+    def _calls_are_duplicates(self) -> bool:
+        return self._reserves or self.on_conflict in ("join", "skip")
 
     @property
     def _drops_older_calls(self) -> bool:

@@ -106,6 +106,8 @@ class Observation:
         details = details or _NO_DETAILS
         if error is None:
             self._end(Outcome.SKIPPED if details.not_run else Outcome.SUCCEEDED, details.reason)
+        elif details.comes_again and not details.not_run:  # coord has stopped it, and has sent it again
+            self._end(Outcome.RETRIED, self._observer.describe(error))
         elif details.comes_again or (isinstance(error, Reject) and error.requeue):
             self._end(Outcome.WAITING, details.reason)
         elif isinstance(error, Retry):

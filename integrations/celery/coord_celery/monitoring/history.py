@@ -486,10 +486,10 @@ def _eta_of(event: Event) -> float:
 
 def _truncate_details(details: Details) -> Details:
     """Return the details that the index keeps of a delivery's last event."""
-    if not details.not_run:
+    if not (details.not_run or details.comes_again):
         return _NO_DETAILS
     return Details(
-        not_run=True,
+        not_run=details.not_run,
         comes_again=details.comes_again,
         waits_for=details.waits_for[:_PATH_MAX],
         other=details.other[:_TEXT_MAX],

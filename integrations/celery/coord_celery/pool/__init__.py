@@ -2,6 +2,7 @@
 
 - `shared_state`: the lease and the slots of the pool processes, in a memory-mapped file.
 - `watchdog`: stops pool processes before their lease ends.
+- `stoppable`: stops a task with an exception, in the pools that have no processes.
 - `programs`: finds and kills the programs that a run has started.
 - `processes`: signals a process through a pidfd.
 - `visibility`: finds out whether /proc hides the pool processes from their worker.

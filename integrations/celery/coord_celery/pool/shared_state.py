@@ -38,7 +38,7 @@ from coord_core.system.clocks import clock_ns, moved_forward_ns, on_wall_clock_n
 STATE_VARIABLE = "COORD_CELERY_STATE"
 
 SLOTS_MAX = 1024
-_MAGIC = 0x636F6F72645F3032  # "coord_02"
+_MAGIC = 0x636F6F72645F3033  # "coord_03"
 _FILE_NAME = "state"
 
 
@@ -86,7 +86,9 @@ class _Slot(IntEnum):
     KILL_CAUSE = 7
     #: The oldest session that has permits of a run with the fence `RETAKE` (`worker/lost_sessions.py`).  0: none.
     PERMITS_SESSION = 8
-    LENGTH = 9
+    #: The `Progress` of the child's message.
+    PROGRESS = 9
+    LENGTH = 10
 
 
 class LeaseFence(IntEnum):
@@ -117,6 +119,16 @@ class StopCause(IntEnum):
     WORKFLOW_NOT_RENEWED = 3
     #: The child has learned that its lock is broken, or that its workflow has lost its lock.  It stops itself.
     LOCK_TAKEN = 4
+
+
+class Progress(IntEnum):
+    """What the run in a child has done that must not happen twice."""
+
+    NONE = 0
+    #: It has published its retry or its replacement.
+    HAS_SUCCESSOR = 1
+    #: It has stored its result, and published the tasks that follow it.
+    HAS_RESULT = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,9 +328,13 @@ class Slot:
     def permits_session(self) -> int:
         return self._words[_Slot.PERMITS_SESSION]
 
+    @property
+    def progress(self) -> Progress:
+        return Progress(self._words[_Slot.PROGRESS])
+
     def occupy(self, pid: int) -> None:
         """Child: claim the slot.  The pid is written last, because it marks the slot as claimed."""
-        for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE, _Slot.DEADLINE_NS, _Slot.KILL_CAUSE):
+        for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE, _Slot.DEADLINE_NS, _Slot.KILL_CAUSE, _Slot.PROGRESS):
             self._words[field] = 0
         self._words[_Slot.STARTED] = process_started(pid)
         self._words[_Slot.PID] = pid
@@ -344,6 +360,10 @@ class Slot:
     def set_permits_session(self, session: int) -> None:
         """Child: set it before the body of a run with the fence `RETAKE`, and 0 when no such run is left."""
         self._words[_Slot.PERMITS_SESSION] = session
+
+    def set_progress(self, progress: Progress) -> None:
+        """Child: set it when the run gets there, and NONE before the next message of a guarded task."""
+        self._words[_Slot.PROGRESS] = progress
 
     def set_kill_cause(self, cause: StopCause) -> None:
         """Any process: write why it is about to kill the child.  The first cause stays."""

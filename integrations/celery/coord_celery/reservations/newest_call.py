@@ -2,6 +2,7 @@
 
 A call's reservation is deleted when the call starts.  If the broker then delivers a message again, only this record shows whether
 that message was replaced, or was interrupted while it ran.  `running/replacing.py` says when workers write it.
+The record lasts for an hour after `until`, or after it is written.
 
 Rule: a write lowers neither the version nor the expiry.
 """

@@ -19,8 +19,8 @@ P3. Without a conflict, a task is a plain task: the same arguments work, and it 
 
 A parked message comes back through the broker when the cluster gives it a turn (ADR 95), and takes these steps again.
 `direct_calls.py` admits direct and eager calls.  `unstarted.py` ends the messages that never take these steps.
-`interruptions.py` kills the programs of a run that is cut short.  `retaking.py` counts a run in its limits again that has outlived
-its worker's session.
+`interruptions.py` prepares a run for being cut short, and `repeats.py` sends a task again that coord has stopped.
+`retaking.py` counts a run in its limits again that has outlived its worker's session.
 
 P1 is at stake wherever a call is given up for another task.  There are six such places, and each first asks whether that task
 will run: `publishing/publish.py` for duplicates, `publishing/debounce.py`, `admission.py` for tasks that cannot wait,

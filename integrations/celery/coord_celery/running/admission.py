@@ -485,7 +485,7 @@ def _message_of(run: Run) -> Message:
     joined_id = None if has_waited else run.headers.get(JOINED_HEADER)
 
     is_resent = is_resent_id(run.id_of_copies)
-    is_repeated = is_redelivered(request) or is_resent
+    is_repeated = is_redelivered(request) or is_resent or run.is_repeat
     inherits_id = bool(request.retries or request.replaced_task_nesting)
     return Message(
         task_id=run.task_id,
@@ -494,6 +494,7 @@ def _message_of(run: Run) -> Message:
         deadline=deadline,
         has_waited=has_waited,
         is_retry=bool(request.retries),
+        is_repeat=run.is_repeat,
         is_resent=is_resent,
         may_be_copy=is_repeated or not inherits_id,
         has_parent=bool(request.parent_id),
@@ -580,7 +581,7 @@ def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
 
 def _check_under_lock(run: Run) -> Outcome:
     """Return the outcome of a message that has all its needs.  Meanwhile a copy may have run, or a newer call may have come."""
-    if not all(grant.is_held_locally() for grant in run.grants):
+    if run.is_stopping or not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the lock was not granted in time")
     if not run.may_have_run_before and was_worker_cut_off(run.task):  # the worker went silent after this run had begun
         run.id_of_copies = message_id_of(run.request)

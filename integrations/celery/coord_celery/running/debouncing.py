@@ -3,7 +3,7 @@
 All messages of a window have one task id.  So one that was replaced stores no result, and calls no callback.
 
 Older arguments never run after newer ones.  If a later window has overtaken this one, or its retry, the message takes over the
-result of that window's run.
+result of that window's run.  The repeat of a stopped run also does that if the later window has yet to run: it waits for it.
 """
 
 import dataclasses
@@ -20,7 +20,7 @@ from coord_celery.errors import SingletonConflict
 from coord_celery.messages import WindowHeader, message_id_of
 from coord_celery.reservations import windows
 from coord_celery.reservations.windows import Window, Windows
-from coord_celery.running.decide import Action, Outcome, fail, skip
+from coord_celery.running.decide import Action, Outcome, fail, requeue, skip
 from coord_celery.running.results import is_readable, result_of, stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
@@ -53,6 +53,9 @@ def check_at_start(run: Run) -> Outcome | None:
     if header is None:
         return None
 
+    if run.is_repeat and (outcome := _wait_for_later_window(run, header)) is not None:
+        return outcome
+
     is_replaced = False
 
     def start(stored: Windows) -> Windows:
@@ -69,6 +72,15 @@ def check_at_start(run: Run) -> Outcome | None:
     if stored.started > header.ticket:
         return _take_over_result(run, stored.started_id)
     run.window = None
+    return None
+
+
+def _wait_for_later_window(run: Run, header: WindowHeader) -> Outcome | None:
+    """Return the outcome of a repeat while a later call is queued.  If that call is revoked or expires, the repeat runs."""
+    _, stored = windows.read(run.task._coord_link, header.path)
+    for window in stored.pending:
+        if window.ticket > header.ticket and window.task_id != run.task_id:
+            return requeue(run.options, SingletonConflict(run.key, window.task_id, "a later call does its work"))
     return None
 
 
@@ -95,7 +107,7 @@ def _is_replaced(run: Run, header: WindowHeader, stored: Windows) -> bool:
     has_started = stored.started_id == run.task_id
     if has_started and header.ticket < stored.started:
         return True
-    if run.request.retries:
+    if run.request.retries or run.is_repeat:
         return False
     if has_started and header.ticket == stored.started:
         return stored.started_message_id != message_id_of(run.request)

@@ -114,6 +114,8 @@ class Message:
     deadline: float | None = None
     has_waited: bool = False
     is_retry: bool = False
+    #: Whether coord has stopped its task, and sent it again.
+    is_repeat: bool = False
     #: Whether a publisher has sent it a second time.
     is_resent: bool = False
     #: Whether a running task with its id is another delivery of it, and not its earlier attempt or the task that it replaces.
@@ -229,6 +231,8 @@ def _is_conflict(message: Message, blocker: Blocker) -> bool:
         return False
     if blocker.holder in (None, message.task_id):
         return False
+    if message.is_repeat:  # its duplicates and the rest of its chain wait for its result
+        return False
     if not message.has_waited:
         return True
     # A task that has waited for a limit may have waited for a rate, and a retry for its last attempt.  Both go on waiting.
@@ -280,7 +284,7 @@ def _waiting_max(options: GuardOptions, message: Message, blocker: Blocker, poli
 
 def _is_never_skipped(message: Message, blocker: Blocker, policy: str) -> bool:
     """Whether the message waits, however many other tasks wait already."""
-    if message.is_retry or message.has_waited or message.is_unchecked:
+    if message.is_retry or message.is_repeat or message.has_waited or message.is_unchecked:
         return True
     # The task that waits may be the first message of a task that was sent again, or belong to the other project.
     if message.is_resent or blocker.shares_queue:

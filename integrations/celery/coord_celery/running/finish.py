@@ -186,6 +186,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     waits_for_release = _is_end_reported(run) or id_in_release is not None
     try:
         interruptions.on_end(run, state, result)
+        run.remove_fence()  # the task's code has ended, and the next steps can take long in an outage
         abandon_reservation(run)  # only a run that never started still has a reservation
         if is_finished:
             _prevent_copies(run, id_to_record)
@@ -207,6 +208,8 @@ def _is_exiting(run: Run, state: str | None) -> bool:
 
 
 def _will_be_redelivered(run: Run, state: str | None) -> bool:
+    if run.was_stopped:  # as after a kill, the main process decides that
+        return True
     if _is_exiting(run, state):  # the broker delivers the message again unless it is acknowledged
         return run.task.acks_late or not run.has_started
     return bool(state == states.REJECTED)

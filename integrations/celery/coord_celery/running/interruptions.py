@@ -1,5 +1,9 @@
-"""Pool process: marks the programs of a run, and kills them if an exception cuts the run short (`pool/programs.py`).
+"""Prepares a run for being cut short.
 
+In the pools without processes, its body can be stopped with an exception (`pool/stoppable.py`).  A pool process records how far the
+run has got, so that only an unfinished one is repeated.
+
+A pool process also marks the programs of a run, and kills them if an exception cuts the run short (`pool/programs.py`).
 A process has one environment, so only its outermost run has a mark.  The programs of a task that this run calls count as its own.
 A plain task has a mark only as a step of a workflow.
 """
@@ -9,16 +13,18 @@ import os
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, TypeGuard
 
 from celery import Task, states
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 
 from coord_celery.adapter.tracer import Tracer, raised_in
 from coord_celery.errors import LockLost
 from coord_celery.link import PoolChildConnection, ProcessConnection
 from coord_celery.pool import programs
-from coord_celery.pool.shared_state import Slot
+from coord_celery.pool.shared_state import Progress, Slot
+from coord_celery.pool.stoppable import Stopped, close_entered, raise_if_stopped
 from coord_celery.running.run_state import Guarded, Run
 
 #: The exceptions that cut a run short.  A hard time limit, a revoke and a cold shutdown send SIGTERM, which raises `SystemExit`.
@@ -66,8 +72,9 @@ def _set_mark(connection: ProcessConnection | None) -> Slot | None:
 def call_body(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:
     """Call the body, or a `__call__` around it, and record whether it was interrupted."""
     try:
-        result = body(task)
+        result = _call_stoppable(run, body, task)
     except BaseException as error:
+        run.was_stopped = isinstance(error, Stopped)
         if _matches(error, _INTERRUPTIONS):
             run.was_interrupted = True
         if _matches(error, (LockLost,)):  # do not wait for the end: the result backend may be as unreachable as the cluster
@@ -75,6 +82,37 @@ def call_body(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:
         raise
     run.was_interrupted = False  # the task's class may have caught the exception of an inner call
     return result
+
+
+def _call_stoppable(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:
+    with nullcontext() if run.stoppable is None else run.stoppable.entered():
+        try:
+            result = body(task)
+        except Stopped, Ignore, Reject, Retry, SystemExit, KeyboardInterrupt:
+            raise
+        except BaseException:
+            raise_if_stopped(has_failed=True)
+            raise
+        raise_if_stopped(has_failed=False)
+        return result
+
+
+def record_progress(run: Run, progress: Progress) -> None:
+    """The run has done what must not happen twice.  Only the first call counts."""
+    if run.is_call or not run.has_started:
+        return
+    close_entered()
+    if run.stoppable is not None:  # another thread may work for the run
+        run.stoppable.close()
+    if isinstance(run.connection, PoolChildConnection) and not (slot := run.connection.slot()).progress:
+        slot.set_progress(progress)
+
+
+def forget_progress(task: Guarded) -> None:
+    """This process is about to handle a message of the task."""
+    connection = task._coord_link.open_connection
+    if isinstance(connection, PoolChildConnection):
+        connection.slot().set_progress(Progress.NONE)
 
 
 def on_end(run: Run, state: str | None, result: object) -> None:

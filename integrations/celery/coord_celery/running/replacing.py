@@ -13,7 +13,8 @@ not run any more.
 The start of the newest call deletes the reservation.  So a message that finds none was replaced, unless it has started itself and
 was interrupted.  To tell the two apart, a call that has replaced another one is recorded before its reservation is deleted
 (`reservations/newest_call.py`).  An interrupted call is recorded when it comes back, so that the next call replaces it, too.  If
-a newer call has the lock by then, the interrupted call is dropped.
+a newer call has the lock by then, the interrupted call is dropped.  Any other call is recorded at its start, for an hour: an older
+one may have been stopped, and its repeat may come after this call has ended (`repeats.py`).
 """
 
 import math
@@ -136,7 +137,20 @@ def check_at_start(run: Run) -> Outcome | None:
     own = Reservation.from_headers(run.headers)
     if own is None or Condition.from_headers(run.headers) is None:
         return None
+    if (outcome := _claim_start(run, own)) is not None:
+        return outcome
 
+    client = run.task._coord_link.client()
+    newest = newest_call.read(client, own.path)
+    if run.is_repeat and newest.version > own.version > 0:
+        return _drop_message(run, newest.task_id)
+    if run.options._locks and newest.version < own.version:
+        newest_call.record(client, own.path, NewestCall(run.task_id, own.version))
+    return None
+
+
+def _claim_start(run: Run, own: Reservation) -> Outcome | None:
+    """Write into the reservation that this message starts, or return the outcome if a newer one has started."""
     while True:  # repeated if the reservation changes between the read and the write
         stored = run.task._coord_link.client().value(own.path).get()
         if stored is None:

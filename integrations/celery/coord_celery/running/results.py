@@ -80,6 +80,16 @@ def store_waiting(run: Run, outcome: Outcome) -> None:
         logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, run.task_id, error)
 
 
+def store_stopped(task: Task, request: Any, reason: str) -> None:
+    """Store WAITING for a task that coord has stopped, before it is sent again (`repeats.py`)."""
+    if ignores_result(task, request):
+        return
+    try:
+        task.backend.store_result(request.id, {"key": "", "holder_task_id": None, "reason": reason}, WAITING, request=request)
+    except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
+        logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, request.id, error)
+
+
 def _awaited_key(run: Run, outcome: Outcome) -> str:
     if outcome.action is Action.REQUEUE:
         error: SingletonError = outcome.value

@@ -16,9 +16,18 @@ from coord_celery.definition.options import Call, GuardOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.link import AppLink, ProcessConnection, ProducerConnection
-from coord_celery.messages import ATTEMPT_HEADER, FUNCTION_ERRORS_HEADER, ParkedHeader, Reservation, WindowHeader, message_id_of
+from coord_celery.messages import (
+    ATTEMPT_HEADER,
+    FUNCTION_ERRORS_HEADER,
+    ParkedHeader,
+    Reservation,
+    WindowHeader,
+    message_id_of,
+    repeats_of,
+)
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.pool.shared_state import LeaseFence, Slot
+from coord_celery.pool.stoppable import Stoppable
 from coord_celery.reservations.call_time import CallTime
 from coord_celery.running.decide import RUN, Action, Outcome
 from coord_celery.stamps import WorkflowRun, stamp_in
@@ -113,6 +122,8 @@ class Run:
     connection: ProcessConnection | None = None
     #: How this run is stopped when the lease ends, as written to the shared state.  None: it neither holds nor requests a lock.
     fence: LeaseFence | None = None
+    #: The object through which the pools without processes stop this run.  It stays when the fence is removed.
+    stoppable: Stoppable | None = None
     #: The task's hook, with its arguments.
     before_start: Callable[[], object] | None = None
     phase: Phase = Phase.NEW
@@ -123,6 +134,8 @@ class Run:
     marked_slot: Slot | None = None
     #: Whether the body was ended by a time limit, a lost lock or the exit of its process.
     was_interrupted: bool = False
+    #: Whether `Stopped` has ended the body.
+    was_stopped: bool = False
     #: How many calls of `__call__` and of the body have not returned.
     depth: int = 0
     #: The fencing token that the run had when it ended.  Threads that outlive the run keep using this token, so that external
@@ -213,6 +226,15 @@ class Run:
     def other_requeues(self) -> int:
         """How often the message was requeued for other reasons.  Only then may it have requested its lock."""
         return max(0, int(self.headers.get(ATTEMPT_HEADER, 0)) - self.function_errors)
+
+    @property
+    def is_repeat(self) -> bool:
+        """Whether coord has stopped an earlier run of the message (`repeats.py`)."""
+        return repeats_of(self.headers) > 0
+
+    @property
+    def is_stopping(self) -> bool:
+        return self.stoppable is not None and self.stoppable.is_stopping
 
     @property
     def is_call(self) -> bool:
@@ -405,7 +427,8 @@ class Run:
     def _set_fence(self, fence: LeaseFence, jobs: Jobs) -> None:
         assert self.connection is not None
         self.fence = fence
-        self._enforce = self.connection.add_fence(fence, self.key)
+        self.stoppable = Stoppable(self.task, self.task_id, self.key, fence, needs_session=fence.stops_at_lease_end)
+        self._enforce = self.connection.add_fence(fence, self.stoppable)
         self.listen_for_breaks(jobs.session)
 
     def listen_for_breaks(self, session: SessionView) -> None:
@@ -432,8 +455,8 @@ class Run:
         fence, self.fence = self.fence, None
         if self._stop_listening is not None:
             self._stop_listening()
-        if self.connection is not None and fence is not None:
-            self.connection.remove_fence(fence)
+        if self.connection is not None and self.stoppable is not None and fence is not None:
+            self.connection.remove_fence(fence, self.stoppable)
 
 
 class RunStack(threading.local):

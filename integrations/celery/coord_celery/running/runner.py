@@ -36,7 +36,8 @@ from coord_celery.definition.stacked import name_of_guarded_body
 from coord_celery.errors import LockLost
 from coord_celery.link import Role
 from coord_celery.messages import OBSERVED
-from coord_celery.pool.shared_state import LeaseFence
+from coord_celery.pool.shared_state import LeaseFence, Progress
+from coord_celery.pool.stoppable import Stopped
 from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.pool.watchdog import LOST_SIGNAL
 from coord_celery.running import admission, direct_calls, ending, finish, interruptions, unchecked
@@ -177,6 +178,19 @@ def calls_hooks(task: Guarded) -> bool:
     return task.request.id is not None and str(task.request.id) != run.task_id
 
 
+def on_outcome_stored(task: Guarded) -> None:
+    """Celery is about to call a hook that follows the body."""
+    if (run := _current_with_id(task, task.request.id)) is not None:
+        interruptions.record_progress(run, Progress.HAS_RESULT)
+
+
+def on_successor_sent(task: Guarded, task_id: object) -> None:
+    """The retry or the replacement of the task with this id is published."""
+    run = task._own_run
+    if run is not None and run.task_id == str(task_id):
+        interruptions.record_progress(run, Progress.HAS_SUCCESSOR)
+
+
 def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
     """End the message, whatever its outcome, even if it has never reached `before_start`."""
     run = _current_with_id(task, task_id)
@@ -264,7 +278,7 @@ def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], A
         if run.outcome.action is Action.RUN:
             return interruptions.call_body(run, inner, run.task)
         return run.outcome.get()
-    except Retry, Reject:
+    except Retry, Reject, Stopped:
         is_last_attempt = False
         raise
     finally:

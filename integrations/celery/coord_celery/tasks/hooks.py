@@ -91,6 +91,7 @@ class _GuardedHook:
             return runner.before_start(self._task, task_id, partial(self.__wrapped__, *args, **kwargs))
         if not runner.calls_hooks(self._task):
             return None
+        runner.on_outcome_stored(self._task)
         return self.__wrapped__(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:

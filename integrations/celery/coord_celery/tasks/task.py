@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Self
 
 from celery import Celery, Task
+from celery.exceptions import Ignore
 
 from coord_celery.adapter.task import Arguments, as_sent, inherit_from_class_of_app, is_decorated
 from coord_celery.definition.call_key import (
@@ -339,9 +340,12 @@ class GuardedTask(Task):  # type: ignore[misc]
         # Celery passes the call to `app.send_task`, where `publishing.publish.send_call` checks for duplicates.
         token = is_in_apply_async.set(True)
         try:
-            return super().apply_async(args, kwargs, task_id=task_id, **{GUARDED_OPTION: True, **options})
+            result = super().apply_async(args, kwargs, task_id=task_id, **{GUARDED_OPTION: True, **options})
         finally:
             is_in_apply_async.reset(token)
+        if options.get("retries"):
+            runner.on_successor_sent(self, task_id)
+        return result
 
     def delay_many(self, calls: Iterable[Any]) -> list[Any]:
         """Publish many calls in their order, and return a result for each.  Their reservations share commits.
@@ -386,7 +390,11 @@ class GuardedTask(Task):  # type: ignore[misc]
         run = self._own_run
         if run is not None:
             ending.mark(run)
-        return super().replace(sig)
+        try:
+            return super().replace(sig)
+        except Ignore:
+            runner.on_successor_sent(self, self.request.id)
+            raise
 
     @property
     def _own_run(self) -> Run | None:

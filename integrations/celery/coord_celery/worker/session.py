@@ -8,14 +8,17 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from coord_celery.adapter.request import acknowledge_soon
 from coord_celery.link import NO_SESSION, SESSION_WAIT_S, waiting_for_session
-from coord_celery.pool.shared_state import LeaseFence, SharedState
+from coord_celery.pool.shared_state import LeaseFence, SharedState, StopCause
+from coord_celery.pool.stoppable import Stoppable
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
 from coord_celery.worker.lost_sessions import LostSessions
+from coord_celery.worker.stopper import Stopper
 from coord_core import Client, errors
 
 logger = logging.getLogger("coord.celery")
@@ -32,9 +35,6 @@ _POLL_S = 0.05
 
 class WorkerSession:
     """The main process's connection (`link.py`), for signal handlers and for tasks of the solo and threads pools."""
-
-    #: How often to call `_check_lease`, in seconds.  None: never.
-    _tick_s: float | None = None
 
     def __init__(self, settings: Settings, shared_state: SharedState | None, hub: Any = None) -> None:
         self.settings = settings
@@ -55,8 +55,8 @@ class WorkerSession:
         self._stopping = False
         # The last logged reason for a missing session, and when it was logged.
         self._last_logged_error = ("", 0.0)
-        #: Whether it was logged that on_lost="raise" has no effect here.
-        self._has_warned = False
+        #: None in the prefork pool, whose tasks run in other processes.
+        self._stopper = Stopper(settings, self.lease) if shared_state is None else None
         #: An item for each task that holds or requests a lock in this process.
         self._fences: list[LeaseFence] = []
         self._lost_sessions = LostSessions(shared_state)
@@ -64,9 +64,13 @@ class WorkerSession:
 
     def start(self) -> None:
         self._thread.start()
+        if self._stopper is not None:
+            self._stopper.start()
 
     def stop(self) -> None:
         """Close the session, which releases all its locks at once."""
+        if self._stopper is not None:
+            self._stopper.end()
         self._stopping = True
         self._changed.set()
         if self._thread.ident is not None:
@@ -97,19 +101,16 @@ class WorkerSession:
             return 0, 0
         return self._session_id, int(end * 1e9)
 
-    def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
-        """Let the task continue: this process does not kill itself.  Its tasks can use `check()` and the fencing token."""
+    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[[], None] | None:
         self._fences.append(fence)
-        if fence is LeaseFence.RAISE and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                'on_lost="raise" has no effect in the pools threads and solo: a task that loses its lock continues (the first one '
-                "has the key %r); call self.coord.check() in the task, or use the prefork pool",
-                key,
-            )
-        return None
+        if self._stopper is None or not fence:
+            return None
+        self._stopper.add(task)
+        return partial(self._stopper.stop, task, StopCause.LOCK_TAKEN)
 
-    def remove_fence(self, fence: LeaseFence) -> None:
+    def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
+        if self._stopper is not None:
+            self._stopper.remove(task)
         self._fences.remove(fence)
 
     def set_permits_session(self, run: object, session_id: int) -> None:
@@ -140,13 +141,8 @@ class WorkerSession:
             is_lost = self._wait_until_session_lost(client)
             self._client = None
             if is_lost:
-                logger.error(
-                    "session %d with coord was lost; tasks that held its locks are being stopped,"
-                    " and the next session waits for that",
-                    session_id,
-                )
+                logger.error("session %d with coord was lost; tasks that held its locks are being stopped", session_id)
                 self._lost_sessions.on_lost(client, session_id)
-                self._raise_lost()
                 self._wait_until_lock_holders_stopped()
                 threading.Thread(target=self._close_after_tasks, args=(client, session_id), name="coord-close", daemon=True).start()
             else:
@@ -195,16 +191,9 @@ class WorkerSession:
     def _wait_until_session_lost(self, client: Client) -> bool:
         """Return True when the session is lost, even if the client has already opened a new one; False when the worker stops."""
         while not self._stopping and client.session.session_id == self._session_id:
-            if not self._changed.wait(self._tick_s):
-                self._check_lease()
+            self._changed.wait()
             self._changed.clear()
         return not self._stopping
-
-    def _check_lease(self) -> None:
-        """Stop the tasks of this process that must not outlast the lease (`greenlet_session.py`)."""
-
-    def _raise_lost(self) -> None:
-        """Stop the same tasks at once."""
 
     def _close(self, client: Client) -> None:
         try:

@@ -4,7 +4,7 @@ A process that kills a pool process first writes the cause into that one's slot 
 process without a cause was killed by something else, even if its lease has ended since.
 
 The child monitor calls `record`, and the task's request calls `explain`, in either order.  So both read the cause, and the first
-one that knows the task logs it.
+one that knows the task logs it.  In the other pools, the exception `Stopped` has the cause.
 """
 
 import logging
@@ -15,7 +15,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from coord_celery.adapter.request import task_of_process
-from coord_celery.pool.shared_state import SLOTS_MAX, SharedState, Slot, StopCause
+from coord_celery.adapter.tracer import Stop
+from coord_celery.pool.shared_state import SLOTS_MAX, Progress, SharedState, Slot, StopCause
+from coord_celery.pool.stoppable import Stopped
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
 from coord_core.system.clocks import read_together
@@ -34,6 +36,31 @@ REASONS = {
 }
 
 
+def reasons_of(settings: Settings, conf: Any) -> dict[StopCause, str]:
+    """Return `REASONS`, with the durations of these settings."""
+    ttl_s = settings.cluster.ttl_ms / 1000
+    silent_s = round(ttl_s - settings.lease_margin_s, 1)
+    reasons = dict(REASONS)
+    reasons[StopCause.SESSION_NOT_RENEWED] += with_real_names(f" for {silent_s:g} s (coord_session_ttl is {ttl_s:g} s)", conf)
+    return reasons
+
+
+def explain_exception(name: str, task_id: str, stopped: Stopped) -> Stop:
+    """Log and describe a task that this exception has ended."""
+    if stopped.cause is not StopCause.LOCK_TAKEN:  # that is logged with the operator's name and reason
+        logger.error("coord stopped %s[%s], because %s", name, task_id, stopped.reason)
+    return _describe(name, stopped.cause, stopped.reason, Progress.NONE)
+
+
+def _describe(name: str, cause: StopCause, reason: str, progress: Progress) -> Stop:
+    return Stop(
+        text=f"{STOPPED_BY_COORD}{name}, because {reason}",
+        is_session_lost=cause is StopCause.SESSION_NOT_RENEWED,
+        has_successor=progress is Progress.HAS_SUCCESSOR,
+        has_result=progress is Progress.HAS_RESULT,
+    )
+
+
 @dataclass(slots=True)
 class _Kill:
     pid: int
@@ -41,6 +68,7 @@ class _Kill:
     cause: StopCause
     #: When it was recorded, on the clock `time.monotonic`.  A task that starts later runs in another process with the same pid.
     at_s: float
+    progress: Progress = Progress.NONE
     #: The id of the task that was logged as stopped.
     logged_id: str = ""
 
@@ -52,12 +80,7 @@ class StoppedTasks:
         self._shared_state = shared_state
         self._kills: deque[_Kill] = deque(maxlen=SLOTS_MAX)
         self._lock = threading.Lock()
-
-        ttl_s = settings.cluster.ttl_ms / 1000
-        silent_s = round(ttl_s - settings.lease_margin_s, 1)
-        duration = with_real_names(f" for {silent_s:g} s (coord_session_ttl is {ttl_s:g} s)", conf)
-        self._reasons = dict(REASONS)
-        self._reasons[StopCause.SESSION_NOT_RENEWED] += duration
+        self._reasons = reasons_of(settings, conf)
 
     def record(self, slot: Slot) -> None:
         """Remember and log why coord has killed the slot's process, if it has.  Call it before the slot is freed."""
@@ -68,8 +91,8 @@ class StoppedTasks:
             if task := task_of_process(kill.pid):
                 self._log_once(kill, *task)
 
-    def explain(self, name: str, task_id: str, pid: int, accepted_s: float) -> str | None:
-        """Return the text of the error of a task whose process is lost; None unless coord has killed it.
+    def explain(self, name: str, task_id: str, pid: int, accepted_s: float) -> Stop | None:
+        """Describe the end of a task whose process is lost; None unless coord has killed it.
 
         `accepted_s`: when the process has accepted the task, on the clock `time.monotonic`.
         """
@@ -79,7 +102,7 @@ class StoppedTasks:
             for kill in reversed(self._kills):
                 if kill.pid == pid and accepted_s <= kill.at_s:
                     self._log_once(kill, name, task_id)
-                    return f"{STOPPED_BY_COORD}{name}, because {self._reasons[kill.cause]}"
+                    return _describe(name, kill.cause, self._reasons[kill.cause], kill.progress)
         return None
 
     def log_lock_lost(self, pid: int, cause: StopCause) -> None:
@@ -91,13 +114,14 @@ class StoppedTasks:
             logger.error("Task %s[%s] gets LockLost, because %s", *task, self._reasons[cause])
 
     def _kill_of(self, slot: Slot) -> _Kill | None:
-        pid, started, cause = read_together(lambda: (slot.pid, slot.started, slot.kill_cause))
+        pid, started, cause, progress = read_together(lambda: (slot.pid, slot.started, slot.kill_cause, slot.progress))
         if cause is StopCause.NONE:
             return None
         for kill in reversed(self._kills):
             if (kill.pid, kill.started) == (pid, started):
+                kill.progress = progress  # the process may have been alive at the first reading
                 return kill
-        kill = _Kill(pid, started, cause, time.monotonic())
+        kill = _Kill(pid, started, cause, time.monotonic(), progress)
         self._kills.append(kill)
         return kill
 

@@ -7,6 +7,9 @@ for `hold`, because the thread does not run while the step keeps the GIL.
 The process does not rely on that thread to be stopped: it writes the end of the lease to the worker's shared state, and the main
 process and the watchdog kill it before then (`pool/watchdog.py`).  They also do that if the worker's session ends, because then the
 step no longer counts as running (`pending.py`).
+
+The other pools stop a step with an exception (`worker/stopper.py`).  There, a step without `acks_late` outlives the worker's
+session, and takes its locks again: no copy can start beside it, and its workflow still has the lock.
 """
 
 import contextlib
@@ -18,11 +21,13 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
+from celery import Task
+
 from coord_celery.errors import LockLost
 from coord_celery.link import AppLink, PoolChildConnection, ProcessConnection
 from coord_celery.messages import random_id
-from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.pool.shared_state import LeaseFence, boottime_ns
+from coord_celery.pool.stoppable import Stoppable
 from coord_celery.stamps import WorkflowRun
 from coord_celery.workflows import pending
 from coord_core import DetachedLease, DistributedLock, Grant, ReadWriteHandle, errors
@@ -56,20 +61,13 @@ current = _CurrentStep()
 class Holding:
     """One step in this process, or the starter: call `enter`, run it, and call `leave` in any case."""
 
-    def __init__(
-        self,
-        link: AppLink,
-        run: WorkflowRun,
-        task_id: str,
-        step_id: str | None,
-        receipt: Any = None,
-        task_name: str = WORKFLOW_TASK,
-    ) -> None:
+    def __init__(self, task: Task, run: WorkflowRun, task_id: str, step_id: str | None, receipt: Any = None) -> None:
         """`step_id`, `receipt`: the stamps of the step's message (`pending.py`), if it has them."""
         self.run = run
         self.task_id = task_id
         self.step_id = step_id or _digest(task_id)
-        self.task_name = task_name
+        self.task_name = task.name
+        self.stoppable = Stoppable(task, task_id, run.path, LeaseFence.ABORT, needs_session=bool(task.acks_late))
         #: Whether the step's record existed when the step started.
         self.has_record = False
         #: Whether the step's message was parked or sent back to the broker.
@@ -83,7 +81,8 @@ class Holding:
         self.is_run_over = False
         #: When the step is stopped unless its lease is extended, on the clock `boottime_ns`.  0: it has no lease.
         self.stop_at_ns = 0
-        self._link, self._receipt, self._outer = link, receipt, current.holding
+        self._link: AppLink = task.app.coord_link
+        self._receipt, self._outer = receipt, current.holding
         self._lease_name = random_id()
         self._published = 0
         self._own: Grant | None = None
@@ -118,7 +117,7 @@ class Holding:
             if self._fenced is not None:
                 self._set_deadline(0)
                 with contextlib.suppress(ValueError):  # an interrupted call has removed it
-                    self._fenced.remove_fence(LeaseFence.ABORT)
+                    self._fenced.remove_fence(LeaseFence.ABORT, self.stoppable)
                 self._fenced = None
         if not self._has_thread.locked():
             self._start_thread(lambda: None)
@@ -186,7 +185,7 @@ class Holding:
             if not self._ended.is_set():
                 self._fenced = connection
                 self._set_deadline(self.stop_at_ns)
-                self._stop = connection.add_fence(LeaseFence.ABORT, self.run.path)
+                self._stop = connection.add_fence(LeaseFence.ABORT, self.stoppable)
 
     def _release(self) -> None:
         has_ended = not self.comes_again
@@ -245,8 +244,12 @@ class Holding:
         self._releases.callback(_release, reader)
 
     def _set_deadline(self, deadline_ns: int) -> None:
+        self.stoppable.deadline_ns = deadline_ns
         if isinstance(self._fenced, PoolChildConnection):
             self._fenced.set_deadline(deadline_ns)
+
+    def _is_in_pool_process(self) -> bool:
+        return isinstance(self._fenced, PoolChildConnection)
 
     def _lease(self) -> DetachedLease:
         """Return the step's lease.  It has a name, because the worker gets a new client after a lost session."""
@@ -254,10 +257,14 @@ class Holding:
 
     def _extend(self) -> None:
         run = self.run
+        session = self._link.client().session
+        session_id = session.session_id
         try:
             lease = self._lease()
             lease.extend(run.hold_s)
         except errors.LockLost as error:
+            if session_id is not None and session.session_id != session_id:  # that says nothing about the workflow's session
+                raise errors.Unavailable("the worker has lost its session") from error
             reason = f"its workflow has ended, no step has run for hold={run.hold_s:g} s, or an operator has taken it ({error})"
             raise LockLost(run.path, None, reason) from None
         except errors.RequestError:
@@ -269,7 +276,7 @@ class Holding:
     def _extend_until_ended(self) -> None:
         while not self._ended.wait(min(EXTEND_S_MAX, max(EXTEND_S_MIN, (self.stop_at_ns - boottime_ns()) / 1e10))):
             try:
-                if self._stop is None and not self._counts_as_running():
+                if not self._is_in_pool_process() and not self._counts_as_running():
                     # The step has outlived the worker's session.  A copy may have the step's lock by now, and end before this one.
                     self._lock_as_reader()
                     self._lock_step(0)
@@ -289,13 +296,14 @@ class Holding:
         with self._changing:
             if self._ended.is_set():
                 return
-            what = "is stopped" if self._stop else "continues, because only the prefork pool can stop it"
+            what = "is stopped" if self._stop else "continues, because no worker runs it"
             logger.error("Task %s[%s] %s: %s", self.task_name, self.task_id, what, error)
-            if self._stop is not None:
+            if self._is_in_pool_process():
                 # A killed process cannot end its lease, so do that first.  If the cluster is slow, the watchdog kills this one.
                 self._set_deadline(min(self.stop_at_ns, boottime_ns() + int(_REPORT_S * 1e9)))
                 with contextlib.suppress(errors.CoordError):
                     self._lease().end(within=_REPORT_S + self._link.settings.lease_margin_s)
+            if self._stop is not None:
                 self._stop()
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from celery import Celery
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
+from coord_celery.adapter.request import is_reporting_stop
 from coord_celery.adapter.sending import Send
 from coord_celery.messages import random_id
 from coord_celery.publishing.outage import limited_wait
@@ -30,9 +31,10 @@ def send_step(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /, *mo
         return send(name, args, kwargs, *more, **options)
     run = WorkflowRun.parse(stamp)
     parent = current.holding if current.holding is not None and current.holding.run == run else None
+    is_after_loss = app.coord_link.has_pool_processes or is_reporting_stop.get()
     if parent is not None:
         step_id = parent.id_of_successor(name, options.get("task_id"))
-    elif app.coord_link.has_pool_processes and options.get("retries") and STEP_STAMP in options:
+    elif is_after_loss and options.get("retries") and STEP_STAMP in options:
         step_id = options[STEP_STAMP]  # the retry of a killed step takes over its record
     else:
         step_id = random_id()

@@ -226,7 +226,7 @@ def _take_lock(run: Run, path: str, hold_s: float, taken: list[Holding], *, time
     try:
         grant = client.lock(path, label=label, after_parked=run.parked_header is None).acquire(timeout)
         if grant is not None:
-            taken.append(Holding(link, WorkflowRun(id, grant.session_id, grant.token, hold_s, path), label, random_id()))
+            taken.append(Holding(run.task, WorkflowRun(id, grant.session_id, grant.token, hold_s, path), label, random_id()))
             client.hand_off(hold_s)
     finally:
         with contextlib.suppress(errors.CoordError):

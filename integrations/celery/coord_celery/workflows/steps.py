@@ -23,6 +23,7 @@ from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.pool import arrival_order
+from coord_celery.pool.stoppable import Stopped
 from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.running import finish, interruptions, runner
 from coord_celery.running.decide import requeue
@@ -79,13 +80,17 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
 
     step_id = stamp_in(request, STEP_STAMP)
     receipt = stamp_in(request, RECEIPT_STAMP)
-    holding = Holding(task.app.coord_link, run, str(uuid), step_id, receipt, task.name)
+    holding = Holding(task, run, str(uuid), step_id, receipt)
     holding.on_late_end = partial(calls.end, task.app, run)
     try:
         substitute_if_refused = _admit_step(task, holding, request)
         if not isinstance(task, GuardedTask):
             tracer = partial(interruptions.trace_plain_step, task, tracer)
-        return _trace_and_propagate_failure(task, substitute_if_refused or tracer, uuid, args, kwargs, request)
+        with holding.stoppable.entered():
+            return _trace_and_propagate_failure(task, substitute_if_refused or tracer, uuid, args, kwargs, request)
+    except Stopped:
+        holding.comes_again = True  # its record stays, as after a kill: the main process ends the step, or it is repeated
+        raise
     except Reject as error:
         holding.comes_again |= bool(error.requeue and task.acks_late)
         raise

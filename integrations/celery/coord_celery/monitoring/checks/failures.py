@@ -13,6 +13,7 @@ from coord_celery.monitoring.task_info import PENDING, State
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.outcomes import LETTERS, RECENT_MAX, Outcome, Run, Runs, time_of
 from coord_celery.reports.pacing import success_delay_s
+from coord_celery.worker.stopped_tasks import STOPPED_BY_COORD
 from coord_core.text import plural
 
 #: This many failures in a row are reported at once.  With this many separate streaks of failures, a task fails now and then.
@@ -262,6 +263,8 @@ def check_other_outcomes(namespace: Namespace) -> Iterator[Problem]:
 def _check_other_outcome(name: str, runs: Runs, last: Run, namespace: Namespace) -> Iterator[Problem]:
     letter = LETTERS[last.outcome]
     description, to_do = _NOT_RUN[last.outcome]
+    if last.detail.startswith(f"WorkerLostError: {STOPPED_BY_COORD}"):
+        _, to_do = explain_error(last.detail)
     if last.detail:
         to_do = f"{quoted(last.detail)}. {to_do}"
 

@@ -88,6 +88,7 @@ def _runs_of_one_message(record: TaskRecord) -> list[Delivery]:
         if not sent_at and not any(delivery.redelivered for delivery in deliveries):
             continue  # these may be separate calls with the same id
         runs = [delivery for delivery in deliveries if _is_known_to_have_run(delivery)]
+        runs = [run for run in runs if not run.details.comes_again]  # after these, coord has sent the task again, not the broker
         if len(runs) > len(most_runs):
             most_runs = runs
     return sorted(most_runs, key=attrgetter("first"))
