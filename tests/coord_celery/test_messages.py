@@ -46,6 +46,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
         "REDELIVERIES_HEADER": "coord_redeliveries",
         "FUNCTION_ERRORS_HEADER": "coord_function_errors",
         "REPEATS_HEADER": "coord_repeats",
+        "OUTAGE_HEADER": "coord_outage",
         "PARKED_HEADER": "coord_called",
         "JOINED_HEADER": "coord_joined",
         "STAND_IN_HEADER": "coord_stands_in",

@@ -12,7 +12,7 @@ from coord_celery.bootsteps import CoordStep, CoordThreadsStep
 from coord_celery.connections import add_redis_timeouts
 from coord_celery.events.bootsteps import DispatcherStep, EventsStep, HandlersStep
 from coord_celery.link import AppLink
-from coord_celery.rabbitmq import DebounceWarningStep, SpareMailboxStep
+from coord_celery.rabbitmq import SpareMailboxStep
 from coord_celery.redelivery.bootsteps import LeaseStep, RenewerStep
 from coord_celery.redis_restart import RedisRestartStep
 from coord_celery.redis_support import RedisSupportStep
@@ -20,6 +20,7 @@ from coord_celery.reports.activity import ActivityStep
 from coord_celery.revoked import record_sent
 from coord_celery.safe_redis import FullRedisStep, SafeRedisStep
 from coord_celery.tasks.task import bind_callbacks
+from coord_celery.worker.delayed_calls import DelayedCallsStep
 from coord_celery.workflows import starter
 
 
@@ -36,10 +37,11 @@ def init_app(app: Celery) -> Celery:
     if not hasattr(app, "coord_link"):
         app.coord_link = AppLink(app)
         app.coord_renewer = None
+        app.coord_delayed_calls = None
         app.steps["worker"].update((CoordStep, CoordThreadsStep, EventsStep, HandlersStep))
         app.steps["consumer"].update((ActivityStep, DispatcherStep))
-        app.steps["consumer"].update((DebounceWarningStep, SpareMailboxStep))
         app.steps["consumer"].update((FullRedisStep, LeaseStep, RedisRestartStep, RedisSupportStep, RenewerStep, SafeRedisStep))
+        app.steps["consumer"].update((DelayedCallsStep, SpareMailboxStep))
         app.events.dispatcher_cls = "coord_celery.events.dispatcher:Dispatcher"
         prepare_redis_connections(app, add_redis_timeouts)
         wrap_send_task(app, callbacks.send_task)

@@ -111,6 +111,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
                 self._shared_state.mark_pool_hidden()
         self._dispatcher = TaskDispatcher(worker.app, session)
         self._link.become_main_process(self._shared_state, has_solo_pool=is_solo(worker))
+        session.contact = self._link.contact()
         worker.coord = self
 
     def _warn_if_programs_are_not_killed(self, conf: Any, settings: Settings) -> None:

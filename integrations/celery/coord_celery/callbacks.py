@@ -149,6 +149,8 @@ def _prepare_request(request: Any) -> bool:
 
     wrap_tracer(task, trace)  # the task may have been registered after the worker's start
     receive(request)
+    if (delayed_calls := getattr(task.app, "coord_delayed_calls", None)) is not None:
+        delayed_calls.on_received(request)
     if is_step:
         steps.on_received(request)
     if is_guarded:

@@ -17,7 +17,8 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,7 @@ from typing import Protocol
 
 from celery import Celery
 
+from coord_celery.pool.contact import Contact
 from coord_celery.pool.deferred_acks import send_ack
 from coord_celery.pool.shared_state import STATE_VARIABLE, LeaseFence, Renewals, SharedState, Slot, StopCause, boottime_ns
 from coord_celery.pool.stoppable import Stoppable
@@ -46,6 +48,9 @@ NO_SESSION = "the worker has no session with coord; its log says why"
 #: How often a pool child reads the shared state while it waits, in seconds.
 _POLL_S = 0.02
 _ENDED_STATES = ("LOST", "CLOSED")
+
+#: Set by `giving_up_after`.
+_outage_s_max: ContextVar[float | None] = ContextVar("outage_s_max", default=None)
 
 
 class ProcessConnection(Protocol):
@@ -108,6 +113,7 @@ class AppLink:
         #: The connection of a worker's main process.  The worker opens and closes it.
         self._worker_session: ProcessConnection | None = None
         self._renewals = Renewals()
+        self._contact = Contact()
         #: A thread holds this mutex while it replaces `_connection` or `_settings`.
         self._choosing = RLock()
         #: The connection of a producer or of a pool process.  This object opens and closes it.
@@ -135,6 +141,7 @@ class AppLink:
         """The app's worker has stopped."""
         self.role = Role.PRODUCER
         self._worker_session = None
+        self._contact = Contact()
         self._shared_state = None
         self.has_pool_processes = False
         self._event_loop_thread = None
@@ -199,6 +206,24 @@ class AppLink:
             return self._open_shared_state().renewals()
         return self._renewals
 
+    def contact(self) -> Contact:
+        """Return whether the worker can reach the cluster.  Outside of a worker, the contact never counts as lost."""
+        if self.role is Role.POOL_PROCESS or self.has_pool_processes:
+            return self._open_shared_state().contact()
+        return self._contact
+
+    @contextlib.contextmanager
+    def giving_up_after(self, outage_s: float | None = None) -> Iterator[None]:
+        """In this context, `client` waits for the worker's contact, and raises `Unavailable` once an outage has lasted so long.
+
+        The default is `SESSION_WAIT_S`.  It is for messages that have not started: a running task waits for its own timeouts.
+        """
+        token = _outage_s_max.set(SESSION_WAIT_S if outage_s is None else outage_s)
+        try:
+            yield
+        finally:
+            _outage_s_max.reset(token)
+
     @property
     def is_hidden(self) -> bool:
         """Whether this is a pool process that its worker cannot see (`pool/visibility.py`)."""
@@ -220,6 +245,8 @@ class AppLink:
             threading.Thread(target=connection.close, name="coord-close", daemon=True).start()
 
     def client(self) -> Client:
+        if (outage_s := _outage_s_max.get()) is not None:
+            self.contact().wait(outage_s)
         return self.connection().client()
 
     def close(self) -> None:

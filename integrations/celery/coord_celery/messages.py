@@ -60,6 +60,10 @@ FUNCTION_ERRORS_HEADER = "coord_function_errors"
 #: How often coord has stopped the task and sent this message again (`running/repeats.py`).
 REPEATS_HEADER = "coord_repeats"
 
+#: Set if the worker that has sent the task back had no contact with the cluster: the ETA that it gave the message.  A worker with
+#: contact need not wait for this ETA.
+OUTAGE_HEADER = "coord_outage"
+
 #: For how many seconds workers had kept the task's earlier messages unacknowledged.
 HELD_HEADER = "coord_held"
 
@@ -128,6 +132,7 @@ _PER_MESSAGE_HEADERS = frozenset(
         ATTEMPT_HEADER,
         FUNCTION_ERRORS_HEADER,
         REPEATS_HEADER,
+        OUTAGE_HEADER,
         PARKED_HEADER,
         JOINED_HEADER,
         PROJECT_HEADER,

@@ -33,6 +33,7 @@ from coord_celery.messages import (
     BROKER_HEADER_PREFIXES,
     COMPRESSION_HEADER,
     MESSAGE_ID_HEADER,
+    OUTAGE_HEADER,
     PARKED_HEADER,
     PUBLISHED_HEADER,
     RECEIVED,
@@ -54,6 +55,9 @@ _UNPACKED_BYTES_MAX = 64 * 1024 * 1024
 
 #: How long to wait for the broker's confirmation of a message, in seconds; then the message is sent again.
 CONFIRM_S = 10.0
+
+#: For how many seconds RabbitMQ delays a message in an outage, at most.  Unlike a worker, it cannot end the pause early.
+OUTAGE_DELAY_S_MAX = 15
 
 #: Publish options that are not part of the message.  All releases of coord refuse a parked message that has one of these options.
 #: That includes `expiration`, so a parked message keeps its expiration in PUBLISHED_HEADER.
@@ -220,20 +224,27 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         options |= {"correlation_id": task_id, "content_type": content_type, "content_encoding": encoding}
         return TaskMessage(_body_bytes(body, encoding), headers, options)
 
-    def delayed(self, app: Celery, pause_s: float) -> TaskMessage:
-        """Return the message with an ETA.  It waits where the app's other messages with an ETA do: in a worker, or in RabbitMQ."""
-        eta = (datetime.now(UTC) + timedelta(seconds=pause_s)).isoformat()
+    def delayed(self, app: Celery, pause_s: float, *, is_for_outage: bool = False) -> TaskMessage:
+        """Return the message with an ETA.  It waits where the app's other messages with an ETA do: in a worker, or in RabbitMQ.
+
+        `is_for_outage`: the pause may end as soon as the cluster answers.
+        """
         options = self.options
         original_options = {}
         if _is_delayed_by_broker(app, options["exchange"]):
+            if is_for_outage:
+                pause_s = min(pause_s, OUTAGE_DELAY_S_MAX)
             original_options = {name: options.get(name) for name in ("exchange", "routing_key", "expiration")}
             routing_key = with_delay(options["routing_key"], int(pause_s))
             # Remove the expiration: in RabbitMQ's delay queues, it would move the message to the next queue and deliver it too
             # early.
             options = {**options, "exchange": DELAY_ENTRY_EXCHANGE, "routing_key": routing_key, "expiration": None}
 
+        eta = (datetime.now(UTC) + timedelta(seconds=pause_s)).isoformat()
         changes = Changes(headers={"eta": self.headers.get("eta")}, options=original_options)
         headers = {**self.headers, "eta": eta, PUBLISHED_HEADER: changes.header()}
+        if is_for_outage:
+            headers[OUTAGE_HEADER] = eta
         return TaskMessage(self.body, headers, options)
 
     def compressed(self) -> TaskMessage:
@@ -370,8 +381,7 @@ def delay_s(app: Celery, seconds: float) -> float:
 def _is_delayed_by_broker(app: Celery, exchange: str) -> bool:
     """Whether RabbitMQ keeps messages for this exchange until their ETA.
 
-    Otherwise a worker does.  That is safe for every exchange, but with quorum queues the task uses up one of the worker's prefetch
-    slots.
+    Otherwise a worker does, which is safe for every exchange.
     """
     if not exchange or not uses_quorum_queues(app, _driver_type(app)):
         return False

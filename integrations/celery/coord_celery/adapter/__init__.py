@@ -16,6 +16,7 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     forking.py           fresh locks for cached properties in a forked process
     broker_errors.py     which errors of publishing are permanent
     remote_control.py    asks the workers over a connection of the plugin
-    quorum_queues.py     how Celery lets RabbitMQ delay messages, and what they cost a worker otherwise
+    quorum_queues.py     how Celery lets RabbitMQ delay messages
+    delayed_messages.py  the messages that a worker keeps until their ETA
     rabbitmq_*.py        waiting for the end of an alarm, messages without confirmations, a spare queue for remote control
 """

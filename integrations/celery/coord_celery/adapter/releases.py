@@ -44,6 +44,7 @@ OF_WORKERS = (
     "celery.worker.request:Request._already_revoked",
     "celery.worker.request:Request._announce_revoked",
     "celery.worker.request:Request._context",
+    "celery.worker.request:Request._eta_timer_entry",
     "celery.worker.request:Request._eventer",
     "celery.worker.request:Request._on_ack",
     "celery.worker.request:Request.acknowledge",
@@ -96,7 +97,8 @@ OF_RABBITMQ = (
     "celery.worker.consumer.consumer:Consumer.restart_count",
     "kombu.pidbox:Node.Consumer",
     "kombu.connection:Connection.declared_entities",
-    "kombu.connection:Connection.qos_semantics_matches_spec",
+    "kombu.messaging:Consumer._basic_consume",
+    "celery.worker.consumer.tasks:Tasks.qos_global",
 )
 #: The lease on a worker's messages needs these.
 OF_REDELIVERY = (

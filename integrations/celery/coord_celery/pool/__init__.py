@@ -1,6 +1,7 @@
 """What a worker's main process and its pool processes share.
 
 - `shared_state`: the lease and the slots of the pool processes, in a memory-mapped file.
+- `contact`: whether the worker can reach the cluster.
 - `watchdog`: stops pool processes before their lease ends.
 - `stoppable`: stops a task with an exception, in the pools that have no processes.
 - `programs`: finds and kills the programs that a run has started.

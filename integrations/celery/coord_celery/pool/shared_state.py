@@ -32,6 +32,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
+from coord_celery.pool.contact import Contact
 from coord_core.system.clocks import clock_ns, moved_forward_ns, on_wall_clock_ns, read_together
 
 #: Environment variable with the file's path, for spawned children.
@@ -57,7 +58,9 @@ class _Header(IntEnum):
     CLUSTER = 7
     #: The first of the words of `Renewals`.
     RENEWALS = 8
-    LENGTH = 10
+    #: The word of `Contact`.
+    CONTACT = 10
+    LENGTH = 11
 
 
 class _Renewal(IntEnum):
@@ -254,6 +257,9 @@ class SharedState:
 
     def renewals(self) -> Renewals:
         return Renewals(self._words[_Header.RENEWALS : _Header.RENEWALS + _Renewal.LENGTH])
+
+    def contact(self) -> Contact:
+        return Contact(self._words[_Header.CONTACT : _Header.CONTACT + 1])
 
     def claim(self) -> Slot:
         """Child: claim a free slot for the calling process."""

@@ -10,7 +10,7 @@ singleton task, the skipped call relies on the one that waits, which may still b
 import logging
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import cast
 
@@ -89,6 +89,23 @@ BACKLOG_S = 0.5
 #: When this process has last parked a task behind a backlog, and the answer, by the app's link and the key.
 _backlogs: dict[tuple[object, str], tuple[float, Blocked]] = {}
 _BACKLOGS_MAX = 1_000
+
+
+def short_waits(run: Run) -> AbstractContextManager[None]:
+    """Return a context in which a message that has not started does not keep its process for long in an outage."""
+    if run.is_call or run.has_started:
+        return nullcontext()
+    link = run.task._coord_link
+    if run.options._fails_in_outage or _has_strict_order(run):  # giving up would cost its run, or its place
+        return link.giving_up_after(link.settings.cluster.timeout_ms / 1000)
+    return link.giving_up_after()
+
+
+def _has_strict_order(run: Run) -> bool:
+    """Whether the task's calls run one after the other, in the order of their arrival."""
+    if any(limit.limit == 1 for limit in run.options.limits):
+        return True
+    return run.options._keeps_order and getattr(run.options, "limit", 1) == 1
 
 
 def admit(run: Run, callers: Sequence[Run]) -> Outcome:

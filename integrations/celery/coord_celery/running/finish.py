@@ -55,6 +55,8 @@ logger = logging.getLogger("coord.celery")
 #: Never below a second, because with quorum queues RabbitMQ delays in whole seconds, and Celery refuses a delay of 0.
 REQUEUE_S_MIN = 1.0
 REQUEUE_S_MAX = 40.0
+#: The minimum if the worker has no contact with the cluster.  That pause ends with the outage, and short ones would fill the pool.
+REQUEUE_IN_OUTAGE_S_MIN = 20.0
 
 
 def carry_out(run: Run, outcome: Outcome) -> None:
@@ -149,19 +151,21 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
             for key in turn_keys(run.headers):
                 parking.unpark(task, key)
 
-    backoff_s = min(REQUEUE_S_MAX, REQUEUE_S_MIN * 2 ** min(attempt - 1, 10))
+    is_for_outage = isinstance(outcome.value, CoordUnavailable) and task._coord_link.contact().is_lost
+    first_s = REQUEUE_IN_OUTAGE_S_MIN if is_for_outage else REQUEUE_S_MIN
+    backoff_s = min(REQUEUE_S_MAX, first_s * 2 ** min(attempt - 1, 10))
     countdown = backoff_s * random.uniform(1, 1.5)
     headers = {**headers_of_copies(run.request, held_long_s(task)), ATTEMPT_HEADER: attempt}
     if outcome.is_function_error:
         headers[FUNCTION_ERRORS_HEADER] = run.function_errors + 1
     message = TaskMessage.of_run(run.request, headers)
     try:
-        publish_again(task.app, message.delayed(task.app, countdown))
+        publish_again(task.app, message.delayed(task.app, countdown, is_for_outage=is_for_outage))
     except Exception as error:  # noqa: BLE001 - each broker has its own
         if is_unacknowledged(task):  # the broker still has the original message, and can deliver it again
             return replace(outcome, error=Reject(error, requeue=True))
         return fail(error)
-    logger.info("Task %s[%s] goes back to the broker for %.0f s: %s", task.name, run.task_id, countdown, outcome.value)
+    logger.info("Task %s[%s] goes back to the broker for up to %.0f s: %s", task.name, run.task_id, countdown, outcome.value)
     return outcome
 
 

@@ -398,7 +398,7 @@ class Run:
             return
 
         self.connection = self.task._coord_link.connection()
-        jobs = Jobs(self.connection.client())  # a fence applies to the session that the process is attached to
+        jobs = Jobs(self.task._coord_link.client())  # a fence applies to the session that the process is attached to
         self._set_fence(self._fence_for(self.demand.needs, jobs), jobs)
 
     def choose_fence(self) -> None:

@@ -355,14 +355,15 @@ def _start_run_and_update_kwargs(run: Run, kwargs: dict[str, Any]) -> None:
 def _start_run(run: Run) -> None:
     """Admit the message, and carry out its outcome.  Afterwards `run.outcome` says whether the body is called."""
     run.phase = Phase.DECIDED
-    try:
-        outcome = admission.admit(run, callers=_runs.stack)
-        finish.carry_out(run, outcome)
-    except Exception as error:  # noqa: BLE001 - it is raised in place of the body
-        if run.has_started:
-            run.outcome = fail(error)
-        else:
-            finish.carry_out(run, fail(error))
+    with admission.short_waits(run):
+        try:
+            outcome = admission.admit(run, callers=_runs.stack)
+            finish.carry_out(run, outcome)
+        except Exception as error:  # noqa: BLE001 - it is raised in place of the body
+            if run.has_started:
+                run.outcome = fail(error)
+            else:
+                finish.carry_out(run, fail(error))
     # For an outcome that has neither a result nor an error, `Outcome.get` raises `Ignore`.
     has_result = run.outcome.action in (Action.RUN, Action.RETURN)
     _runs.is_ignored = not has_result and run.outcome.error is None
@@ -372,7 +373,8 @@ def _end_run(run: Run, state: str | None, result: Any = None) -> None:
     _runs.stack.remove(run)
     if run.request.get(OBSERVED):
         _runs.details = run.details()
-    finish.end(run, state, result)
+    with admission.short_waits(run):
+        finish.end(run, state, result)
 
 
 def _end_run_after_tracer(run: Run, error: Exception) -> None:

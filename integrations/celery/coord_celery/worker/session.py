@@ -13,13 +13,14 @@ from typing import Any
 
 from coord_celery.adapter.request import acknowledge_soon
 from coord_celery.link import NO_SESSION, SESSION_WAIT_S, waiting_for_session
+from coord_celery.pool.contact import Contact
 from coord_celery.pool.shared_state import LeaseFence, SharedState, StopCause
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
 from coord_celery.worker.lost_sessions import LostSessions
 from coord_celery.worker.stopper import Stopper
-from coord_core import Client, errors
+from coord_core import Client, SessionState, errors
 
 logger = logging.getLogger("coord.celery")
 
@@ -43,6 +44,8 @@ class WorkerSession:
         self._hub = hub
         #: Called with the client of each new session.  It must not block.
         self.on_open: Callable[[Client], object] = lambda _: None
+        #: Where to record whether the cluster answers.
+        self.contact = Contact()
         #: The client of the worker's current session; None while there is no session.
         self._client: Client | None = None
         #: The session that the children use.  Their locks end with it.
@@ -63,6 +66,7 @@ class WorkerSession:
         self._thread = threading.Thread(target=self._run, name="coord-session", daemon=True)
 
     def start(self) -> None:
+        self.contact.record(is_lost=True)
         self._thread.start()
         if self._stopper is not None:
             self._stopper.start()
@@ -141,6 +145,7 @@ class WorkerSession:
             is_lost = self._wait_until_session_lost(client)
             self._client = None
             if is_lost:
+                self.contact.record(is_lost=True)
                 logger.error("session %d with coord was lost; tasks that held its locks are being stopped", session_id)
                 self._lost_sessions.on_lost(client, session_id)
                 self._wait_until_lock_holders_stopped()
@@ -191,6 +196,7 @@ class WorkerSession:
     def _wait_until_session_lost(self, client: Client) -> bool:
         """Return True when the session is lost, even if the client has already opened a new one; False when the worker stops."""
         while not self._stopping and client.session.session_id == self._session_id:
+            self.contact.record(is_lost=client.session.state is not SessionState.CONNECTED)
             self._changed.wait()
             self._changed.clear()
         return not self._stopping

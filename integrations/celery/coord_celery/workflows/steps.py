@@ -132,7 +132,10 @@ def _trace_and_propagate_failure(task: Task, tracer: Tracer, uuid: str, args: An
 
 def _admit_step(task: Task, holding: Holding, request: dict[str, Any]) -> Tracer | None:
     """Return None if the step can run; otherwise the tracer to call instead of its own."""
+    link = task.app.coord_link
     try:
+        with link.giving_up_after():
+            link.client()
         # `chord_unlock` does no work, and must not keep the workflow's lock alive.
         holding.enter(wait_s=duplicates.wait_s(request), renews=task.name != CHORD_UNLOCK)
         if not holding.has_record and stored_state(task, holding.task_id) in states.READY_STATES:
@@ -149,7 +152,7 @@ def _admit_step(task: Task, holding: Holding, request: dict[str, Any]) -> Tracer
         reason = errors.failure_reason(error)
         tracer = _build_substitute_tracer(task, partial(_requeue_step, CoordUnavailable(holding.run.path, None, reason)))
         return _with_details(tracer, Details(not_run=True, comes_again=True, reason=reason))
-    if task.app.coord_link.is_hidden:  # only now, because a copy must not fail a step that runs elsewhere
+    if link.is_hidden:  # only now, because a copy must not fail a step that runs elsewhere
         return _build_substitute_tracer(task, partial(_fail_step, hidden_pool_error(task.name), request))
     request[TOKEN] = holding.run.token
     mark_replacements(task)

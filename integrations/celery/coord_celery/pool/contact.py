@@ -1,0 +1,38 @@
+"""Whether a worker can reach the cluster, so that its messages do not wait for the same outage one after the other.
+
+A message that waits keeps a pool process from other tasks.  So its wait counts from the start of the outage, and not from its own
+start: after that time, messages go back to the broker at once.  Only speed depends on this.
+"""
+
+import time
+
+from coord_core import errors
+from coord_core.system.clocks import clock_ns
+
+_POLL_S = 0.02
+
+
+class Contact:
+    """The main process writes it, and all processes of the worker read it."""
+
+    def __init__(self, words: memoryview[int] | None = None) -> None:
+        """`words`: its part of the shared state; None in a worker without pool processes."""
+        #: One word: when the contact was lost, on the clock `clock_ns`.  0: it is not lost.
+        self._words = memoryview(bytearray(8)).cast("q") if words is None else words
+
+    @property
+    def is_lost(self) -> bool:
+        return bool(self._words[0])
+
+    def record(self, *, is_lost: bool) -> None:
+        if not is_lost:
+            self._words[0] = 0
+        elif not self.is_lost:
+            self._words[0] = clock_ns()
+
+    def wait(self, outage_s_max: float) -> None:
+        """Return when the worker has contact.  Raises `Unavailable` once it has had none for this many seconds."""
+        while lost_at_ns := self._words[0]:
+            if clock_ns() - lost_at_ns >= outage_s_max * 1e9:
+                raise errors.Unavailable("the worker has no session with coord, or gets no answer; its log says why")
+            time.sleep(_POLL_S)
