@@ -93,6 +93,11 @@ def test_kombu_keeps_the_timer_that_restores_messages_in_the_poller():
     assert "._restore_messages_tref = " in inspect.getsource(symbol_by_name("kombu.transport.redis:Transport"))
 
 
+@pytest.mark.parametrize(("owner", "name"), [("kombu:Consumer", "_active_tags"), ("amqp:Channel", "_confirm_selected")])
+def test_constructor_sets_the_private_attribute(owner, name):
+    assert f"self.{name} = " in inspect.getsource(symbol_by_name(owner).__init__)
+
+
 def test_crontab_keeps_its_fields_as_they_were_given():
     assert fields_as_given(crontab("*/5", 3, "mon", "1-7", "*")) == ["*/5", 3, "1-7", "*", "mon"]
 
@@ -184,8 +189,8 @@ def test_only_the_adapter_uses_private_names_of_celery():
 
 def test_each_private_name_that_the_adapter_uses_is_checked():
     listed = {part for name in (*LISTED, *METHODS) for part in re.split(r"[.:]", name)}
-    # Other tests of this file check the first three kinds, and the last is Python's.
-    others = r"_orig_.*|_decorated|_restore_messages_tref|_replace"
+    # Other tests of this file check the first five kinds, and the last is Python's.
+    others = r"_orig_.*|_decorated|_restore_messages_tref|_active_tags|_confirm_selected|_replace"
     unlisted = foreign_private_names(ADAPTER) - listed - {*redis_fetching.REQUIRED_ATTRIBUTES, *redis_fetching.REQUIRED_OF_POLLER}
     assert [name for name in unlisted if not re.fullmatch(others, name)] == []
 

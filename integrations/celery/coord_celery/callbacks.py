@@ -11,6 +11,7 @@ from typing import Any
 from celery import Celery, Task, states
 from celery.exceptions import InvalidTaskError, NotRegistered, TaskRevokedError
 
+from coord_celery.adapter.rabbitmq_publishing import confirm_tasks
 from coord_celery.adapter.request import DELIVERY, Duties, PoolProcesses, is_reporting_stop, use_request
 from coord_celery.adapter.sending import Send
 from coord_celery.adapter.tracer import Tracer, outcome_of_stop, wrap_tracer
@@ -26,6 +27,7 @@ from coord_celery.pool.stoppable import Stopped
 from coord_celery.publishing.monitored import is_in_beat
 from coord_celery.publishing.publish import send_call
 from coord_celery.publishing.recorded import send_recorded
+from coord_celery.rabbitmq import confirmation_of
 from coord_celery.running import interruptions, repeats, runner
 from coord_celery.running.unstarted import abandon, keeps_result
 from coord_celery.stamps import stamp_in
@@ -53,6 +55,7 @@ def on_beat() -> None:
 
 def _send_now(app: Celery, send: Send, /, *call: Any, **options: Any) -> Any:
     """Publish a call that is no duplicate.  Record it first if it is a step of a workflow, or if the app records events."""
+    confirm_tasks(app, confirmation_of)
     if app.conf.get("coord_events_topic"):
         send = partial(send_recorded, app, send)
     return send_step(app, send, *call, **options)

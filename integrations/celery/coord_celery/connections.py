@@ -41,10 +41,10 @@ def for_reading(app: Celery) -> Connection:
 
 
 def for_writing(app: Celery, timeout_s: float | None = None) -> Connection:
-    """Return a connection to publish tasks.  It is not open yet.  RabbitMQ confirms each message, so that no task is lost."""
+    """Return a connection to publish tasks.  It is not open yet.  By default, RabbitMQ confirms each message."""
     connection = _with_timeouts(app, app.connection_for_write(), timeout_s or TIMEOUT_S)
     if driver_of(connection) == "amqp":
-        connection.transport_options["confirm_publish"] = True
+        connection.transport_options.setdefault("confirm_publish", True)
     return connection
 
 

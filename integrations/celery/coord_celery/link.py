@@ -156,6 +156,10 @@ class AppLink:
                 self._close_in_background()  # the program's own signal handlers may have published a task
 
     @property
+    def is_in_worker(self) -> bool:
+        return self.role is not Role.PRODUCER
+
+    @property
     def must_not_block(self) -> bool:
         """Whether this is the event loop of a prefork worker, which also publishes tasks."""
         return self._event_loop_thread == threading.get_ident()
@@ -207,8 +211,8 @@ class AppLink:
         return self._renewals
 
     def contact(self) -> Contact:
-        """Return whether the worker can reach the cluster.  Outside of a worker, the contact never counts as lost."""
-        if self.role is Role.POOL_PROCESS or self.has_pool_processes:
+        """Return whether the worker can reach the cluster.  Without a worker, the contact never counts as lost."""
+        if self.role is Role.POOL_PROCESS or self._shared_state is not None:
             return self._open_shared_state().contact()
         return self._contact
 

@@ -28,6 +28,7 @@ from coord_celery.adapter.quorum_queues import (
     with_delay,
     without_delay,
 )
+from coord_celery.adapter.rabbitmq_publishing import ConfirmingProducer, can_confirm
 from coord_celery.messages import (
     ATTEMPT_HEADER,
     BROKER_HEADER_PREFIXES,
@@ -447,5 +448,10 @@ class CeleryHeaders(msgspec.Struct, frozen=True):
 
 def publish_again(app: Celery, message: TaskMessage) -> None:
     """Publish a message from a task, over a connection that this process keeps.  Raises the errors of the broker's library."""
+    retries = {"retry": app.conf.task_publish_retry, "retry_policy": dict(app.conf.task_publish_retry_policy)}
+    if can_confirm(app.pool.connection):
+        with app.producer_or_acquire() as producer:
+            message.publish(app, ConfirmingProducer(producer), **retries)
+        return
     with pools.producers[connections.for_writing(app)].acquire(block=True) as producer:
-        message.publish(app, producer, retry=app.conf.task_publish_retry, retry_policy=dict(app.conf.task_publish_retry_policy))
+        message.publish(app, producer, **retries)

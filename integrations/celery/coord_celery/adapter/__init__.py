@@ -18,5 +18,5 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     remote_control.py    asks the workers over a connection of the plugin
     quorum_queues.py     how Celery lets RabbitMQ delay messages
     delayed_messages.py  the messages that a worker keeps until their ETA
-    rabbitmq_*.py        waiting for the end of an alarm, messages without confirmations, a spare queue for remote control
+    rabbitmq_*.py        waiting for the end of an alarm, messages with and without confirmations, a spare queue for remote control
 """

@@ -28,6 +28,11 @@ def has_task(app: Celery, name: str) -> bool:
     return name in app._tasks
 
 
+def registered_task(app: Celery, name: str) -> Any:
+    """Return the task; None if it is not registered.  This does not finalize the app either."""
+    return app._tasks.get(name)
+
+
 def settings_of(app: Celery) -> dict[str, object]:
     """Return the value of each setting that Celery knows.  The two URLs may come from the environment."""
     urls = {"broker_url": app.conf.broker_url, "result_backend": app.conf.result_backend}

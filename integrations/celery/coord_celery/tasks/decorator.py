@@ -14,6 +14,7 @@ from coord_celery.definition.declaration import check_names, reject_unknown
 from coord_celery.definition.limit import Limit, register_limits
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
+from coord_celery.rabbitmq import declared_names
 from coord_celery.tasks.task import LimitedTask, SingletonTask
 from coord_core.client.arguments import Seconds
 
@@ -155,14 +156,21 @@ def _make_decorator(
             app_task_class = (app or current_app).Task
             check_names(options, functools.partial(Parameters, body, app_task_class.__mro__))
 
+        name = celery_task_options.get("name") or _default_name(app, function)
+        declared_names.add(name)
         if app is not None and options.limits:  # Register the limits now, because Celery may bind the task to the app much later.
-            name = celery_task_options.get("name") or app.gen_task_name(function.__name__, function.__module__)
             register_limits(app, name, options.limits)
 
         celery_decorator = shared_task if app is None else app.task
         return celery_decorator(base=base, **declared, **celery_task_options)(function)
 
     return cast("Decorator[Any]", declare)
+
+
+def _default_name(app: Celery | None, function: Callable[..., Any]) -> str:
+    if app is None:
+        return f"{function.__module__}.{function.__name__}"
+    return str(app.gen_task_name(function.__name__, function.__module__))
 
 
 def _with_guard(guard: type, base: type | None) -> type:
