@@ -226,10 +226,10 @@ test-bench: setup deps ## run each benchmark briefly, to see that it works
 	$(BIN)/python -m bench.waiting --warm-up 10 --keys 10
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5'
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --long'
-	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --production'
-	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --production --broker rabbitmq4'
-	@$(MAKE) --no-print-directory bench-faults OPTIONS='--fault none --jobs 3'
-	@$(MAKE) --no-print-directory bench-faults OPTIONS='--broker rabbitmq4 --fault none --jobs 3'
+	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --kill-worker --no-prefetch'
+	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --kill-worker --quorum-queue --broker rabbitmq4'
+	@$(MAKE) --no-print-directory bench-faults OPTIONS='--fault none --jobs 2'
+	@$(MAKE) --no-print-directory bench-faults OPTIONS='--broker rabbitmq4 --fault none --jobs 2'
 
 mutants: setup deps-more ## put known bugs back in and check that the tests find them: BUG=n tries one
 	$(BIN)/python -m tests.mutants $(if $(BUG),--bug $(BUG))
@@ -269,7 +269,7 @@ bench-celery: setup deps ## compare the speed of Celery tasks with celery-single
 bench-day: setup deps ## run an ordinary day of a Celery application; ten minutes for each of TARGETS="old.whl ."
 	$(BIN)/python -m bench.day --install $(OPTIONS) $(TARGETS)
 
-bench-faults: setup deps ## compare Celery with and without coord while Redis, RabbitMQ 4 or a worker fails; 50 minutes
+bench-faults: setup deps ## compare Celery with and without coord while Redis, RabbitMQ 4, a worker or coord fails; 50 minutes
 	$(BIN)/python -m bench.faults $(OPTIONS) $(TARGET)
 
 bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; ten minutes

@@ -6,7 +6,9 @@ import signal
 import statistics
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from bench.day import evaluation, headlines, release, usage
@@ -17,10 +19,11 @@ from bench.day.report import print_report
 from bench.peers.install import TREE
 from scripts import deps, engines
 from tests.coord_celery import rabbitmq
-from tests.coord_celery.manual import production_settings
+from tests.coord_celery.manual import quorum_settings, settings_without_prefetching
 
-#: The title of each broker, which is also the heading of its settings in production.md.
+#: The title of each broker.
 _BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ 3", "rabbitmq4": "RabbitMQ 4"}
+_NO_PREFETCH, _QUORUM_QUEUE = "no prefetching", "quorum queue"
 _DRAIN_S_MAX = 300
 #: Draining ends if no call has succeeded for this long.  It exceeds the minute after which the cluster replaces a lost turn.
 _STALL_S = 90
@@ -28,22 +31,20 @@ _POLL_INTERVAL_S = 1
 
 
 def run_day(
-    target: Path, *, folder: Path, broker: str, minutes: float, is_production: bool, has_classic_queue: bool, is_long: bool
+    target: Path, *, folder: Path, broker: str, minutes: float, choices: Sequence[str], kills_worker: bool, is_long: bool
 ) -> None:
+    """`choices`: the decisions of production.md that differ from the defaults."""
     folder.mkdir(parents=True)
     journal_path = folder / JOURNAL
     installed = release.install(target, folder=folder)
     _say(f"coord {installed.version} from {target}; logs and journal: {folder}")
-    title = f"{installed.version}, {_BROKERS[broker]}"
-    settings: dict[str, object] = {}
-    if is_production:
-        title += ", production"
-        manual_section = _BROKERS[broker]
-        if has_classic_queue:
-            title += ", classic queue"
-            manual_section = "RabbitMQ 3"
-        settings = {**production_settings(manual_section), "task_acks_late": True}
-        _say(f"settings: {settings}")
+    title = ", ".join([installed.version, _BROKERS[broker], *choices])
+    settings: dict[str, object] = {"task_acks_late": True} if kills_worker else {}
+    if _NO_PREFETCH in choices:
+        settings |= settings_without_prefetching(is_redis=broker == "redis")
+    if _QUORUM_QUEUE in choices:
+        settings |= quorum_settings()
+    _say(f"settings: {settings}")
     rabbitmq_programs = engines.installed("rabbitmq") if broker == "rabbitmq4" else None
     with ExitStack() as cleanup:
         deployment = Deployment(installed, folder=folder, cleanup=cleanup)
@@ -57,7 +58,7 @@ def run_day(
             if is_long:
                 _sample_long_run(deployment, minutes=minutes, journal_path=journal_path)
             else:
-                _follow_plan(deployment, minutes=minutes, kills_worker=is_production, journal_path=journal_path)
+                _follow_plan(deployment, minutes=minutes, kills_worker=kills_worker, journal_path=journal_path)
         _say("waiting for the remaining calls")
         end_s = time.time()
         waiting = _drain(deployment, journal_path=journal_path)
@@ -135,15 +136,17 @@ def main() -> None:
         "--broker", choices=_BROKERS, default="redis", help="rabbitmq is Debian's, rabbitmq4 conda-forge's (default: %(default)s)"
     )
     parser.add_argument("--minutes", type=float, default=10, help="how long calls are sent (default: %(default)s)")
-    parser.add_argument("--production", action="store_true", help="use the recommended settings and acks_late; kill a worker")
-    parser.add_argument("--classic-queue", action="store_true", help="on RabbitMQ 4, use the recommended settings for RabbitMQ 3")
+    parser.add_argument("--kill-worker", action="store_true", help="give all tasks acks_late, and kill a worker")
+    choice = partial(parser.add_argument, action="append_const", dest="choices", default=[])
+    choice("--no-prefetch", const=_NO_PREFETCH, help="let workers prefetch as little as the broker allows")
+    choice("--quorum-queue", const=_QUORUM_QUEUE, help="on RabbitMQ, use a quorum queue instead of a classic one")
     parser.add_argument("--long", action="store_true", help="add calls with new keys, restart nothing, and sample memory and files")
     parser.add_argument("--install", action="store_true", help="install Debian's RabbitMQ with apt, if it is needed and missing")
     options = parser.parse_args()
     if options.minutes <= 0:
         parser.error("--minutes must be more than 0")
-    if options.classic_queue and (options.broker, options.production) != ("rabbitmq4", True):
-        parser.error("--classic-queue needs --broker rabbitmq4 and --production")
+    if _QUORUM_QUEUE in options.choices and options.broker == "redis":
+        parser.error("--quorum-queue needs RabbitMQ as the --broker")
     os.environ.pop(rabbitmq.VARIABLE, None)  # only --broker selects the programs
     if options.install and options.broker == "rabbitmq":
         deps.install({"rabbitmq-server": deps.MORE["rabbitmq-server"]})
@@ -158,8 +161,8 @@ def main() -> None:
                 folder=folder,
                 broker=options.broker,
                 minutes=options.minutes,
-                is_production=options.production,
-                has_classic_queue=options.classic_queue,
+                choices=options.choices,
+                kills_worker=options.kill_worker,
                 is_long=options.long,
             )
         except KeyboardInterrupt:

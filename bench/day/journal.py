@@ -42,6 +42,7 @@ class Started(Entry, frozen=True):
     retries: int
     at_s: float
     worker: str = ""
+    pid: int = 0
 
 
 class Ended(Entry, frozen=True):

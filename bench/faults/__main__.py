@@ -1,4 +1,4 @@
-"""Runs Celery with and without coord while the broker or a worker fails, and prints tables.  bench/README.md explains them."""
+"""Runs Celery with and without coord while the broker, a worker or coord fails.  bench/README.md explains the tables."""
 
 import argparse
 import logging
@@ -41,10 +41,10 @@ def select_rows(broker_names: Sequence[str], fault_names: Sequence[str]) -> list
     return selected
 
 
-def make_broker(name: str, fault: Fault, *, has_classic_queue: bool) -> Broker:
+def make_broker(name: str, fault: Fault, *, has_quorum_queue: bool) -> Broker:
     if name == FaultyRedis.name:
         return FaultyRedis(fault)
-    return FaultyRabbitMQ(fault, programs=engines.installed("rabbitmq"), has_classic_queue=has_classic_queue)
+    return FaultyRabbitMQ(fault, programs=engines.installed("rabbitmq"), has_quorum_queue=has_quorum_queue)
 
 
 def run_cells(cells: list[Cell], *, jobs: int) -> dict[Cell, CellOutcome | None]:
@@ -100,9 +100,7 @@ def main() -> None:
         help="run only this row; can be repeated.  Without --broker, a row that both tables have is that of Redis",
     )
     parser.add_argument("--column", choices=_COLUMNS, action="append", help="run only this column; can be repeated")
-    parser.add_argument(
-        "--classic-queue", action="store_true", help="on RabbitMQ 4, use the manual's settings for RabbitMQ 3 in the last column"
-    )
+    parser.add_argument("--quorum-queue", action="store_true", help="on RabbitMQ 4, use a quorum queue instead of a classic one")
     parser.add_argument("--jobs", type=int, default=1, help="how many cells run at a time (default: %(default)s)")
     options = parser.parse_args()
     if options.jobs < 1:
@@ -111,8 +109,8 @@ def main() -> None:
         rows = select_rows(options.broker, options.fault)
     except ValueError as error:
         parser.error(str(error))
-    if options.classic_queue and FaultyRabbitMQ.name not in dict(rows):
-        parser.error(f"--classic-queue needs --broker {FaultyRabbitMQ.name}")
+    if options.quorum_queue and FaultyRabbitMQ.name not in dict(rows):
+        parser.error(f"--quorum-queue needs --broker {FaultyRabbitMQ.name}")
     columns = dict.fromkeys(_COLUMNS[name] for name in options.column or _COLUMNS)
 
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
@@ -124,7 +122,7 @@ def main() -> None:
     installed = release.install(options.target, folder=folder)
     logger.info("coord %s from %s; logs and journals: %s", installed.version, options.target, folder)
     cells = [
-        Cell(make_broker(name, fault, has_classic_queue=options.classic_queue), column, release=installed, parent_folder=folder)
+        Cell(make_broker(name, fault, has_quorum_queue=options.quorum_queue), column, release=installed, parent_folder=folder)
         for name, fault in rows
         for column in columns
     ]

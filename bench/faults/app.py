@@ -23,7 +23,7 @@ logger = logging.getLogger(plan.APP_NAME)
 
 def work(name: str, duration_s: float) -> None:
     start_s = time.time()
-    append(Started(name, retries=0, at_s=start_s, worker=current_task.request.hostname))
+    append(Started(name, retries=0, at_s=start_s, worker=current_task.request.hostname, pid=os.getpid()))
     time.sleep(duration_s)
     append(Ended(name, start_s=start_s, end_s=time.time()))
 
@@ -65,7 +65,7 @@ else:
 app.task(name="tick")(tick)
 
 
-def publish(*, fills_workers: bool) -> None:
+def publish(**variant: bool) -> None:
     """Send each call from its own thread, as a web server does, so that a publish that hangs does not postpone the next.
 
     Like a web server, the process then keeps its connections open: the broker may not have read all messages yet.
@@ -73,7 +73,7 @@ def publish(*, fills_workers: bool) -> None:
     logging.basicConfig(format="%(asctime)s %(message)s")
     app.finalize()
     start_s = time.time()
-    timers = [threading.Timer(call.at_s, _send, [call]) for call in plan.calls(fills_workers=fills_workers)]
+    timers = [threading.Timer(call.at_s, _send, [call]) for call in plan.calls(**variant)]
     for timer in timers:
         timer.start()
     for timer in timers:

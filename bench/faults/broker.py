@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 QUEUE = "celery"
+COORD_DOWN_S = 30
 
 
 class Fault(Enum):
     NONE = auto()
     KILL = auto()
     DEPLOY = auto()
+    COORD_DOWN = auto()
     RESTART = auto()
     FULL = auto()
     FROZEN = auto()
@@ -25,7 +27,12 @@ class Fault(Enum):
 
 
 #: The first rows of each table.  The cell causes these faults itself.
-COMMON_ROWS = {Fault.NONE: "none", Fault.KILL: "a worker is killed", Fault.DEPLOY: "a deploy"}
+COMMON_ROWS = {
+    Fault.NONE: "none",
+    Fault.KILL: "a worker is killed",
+    Fault.DEPLOY: "a deploy",
+    Fault.COORD_DOWN: f"coord is down for {COORD_DOWN_S} s",
+}
 
 
 class Broker(Protocol):
@@ -37,11 +44,9 @@ class Broker(Protocol):
     #: The faults of this broker's table, with their labels.
     rows: ClassVar[Mapping[Fault, str]]
     fault: Fault
-    #: The heading in production.md of the settings for the last column.
-    manual_section: str
 
     def start(self, folder: Path, cleanup: ExitStack) -> dict[str, Any]:
-        """Start the servers, and return the settings of Celery that all columns need for them."""
+        """Start the servers, and return the settings of Celery that both columns need for them."""
 
     def prepare(self) -> None:
         """Make sure that the fault will strike the queue.  The workers are ready, and no call has been sent."""

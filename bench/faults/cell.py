@@ -8,21 +8,20 @@ from concurrent.futures import CancelledError
 from contextlib import ExitStack
 from enum import Enum
 from pathlib import Path
-from typing import Any
 
 from celery import Celery
 from coord_celery.paths import task_ids_of
+from coord_celery.pool.shared_state import process_started
 from coord_celery.waiting.parking import parking_path
 
-from bench.day.journal import JOURNAL, Call, Due, Journal, Period, WorkerKilled, append
+from bench.day.journal import JOURNAL, Call, Due, Ended, Journal, Period, WorkerKilled, append
 from bench.day.release import Release
 from bench.day.supervisor import Supervisor
 from bench.faults import outcome, plan
-from bench.faults.broker import Broker, Fault
+from bench.faults.broker import COORD_DOWN_S, Broker, Fault
 from bench.faults.outcome import BEAT
 from coord_core import Client, ParkingLot
 from coord_core.server.ports import reserve
-from tests.coord_celery.manual import production_settings
 from tests.support.waiting import until
 
 #: From the first call to the workers' SIGTERM.
@@ -41,16 +40,7 @@ logger = logging.getLogger(__name__)
 
 class Column(Enum):
     PLAIN = "plain Celery"
-    DEFAULTS = "coord, defaults"
-    PRODUCTION = "coord, for production"
-
-
-def celery_settings(column: Column, *, for_broker: dict[str, Any], manual_section: str) -> dict[str, Any]:
-    settings: dict[str, Any] = {"task_acks_late": True}
-    if column is Column.PRODUCTION:
-        settings |= production_settings(manual_section)
-    options = settings.get("broker_transport_options", {}) | for_broker.get("broker_transport_options", {})
-    return {**settings, **for_broker, "broker_transport_options": options}
+    COORD = "coord"
 
 
 class Cell:
@@ -63,7 +53,8 @@ class Cell:
         self.cancelled = threading.Event()
         self._supervisor = Supervisor(release, folder=self.folder)
         self._has_coord = column is not Column.PLAIN
-        self._fills_workers = broker.fault is Fault.IDLE
+        self._variant = {"fills_workers": broker.fault is Fault.IDLE, "outlasts_lease": broker.fault is Fault.COORD_DOWN}
+        self._address = ""
         self._lot: ParkingLot | None = None
         #: The workers and the beat: those that should be running, that have got SIGTERM, and that have exited by themselves.
         self._running: set[str] = set()
@@ -93,7 +84,7 @@ class Cell:
             hung = self._shut_down()
             return outcome.evaluate(
                 self.journal(),
-                planned=plan.calls(fills_workers=self._fills_workers),
+                planned=plan.calls(**self._variant),
                 has_limits=self._has_coord,
                 pending=self.broker.remaining_names() | self._parked(),
                 ended_processes=self._ended,
@@ -104,27 +95,30 @@ class Cell:
         return Journal.read(self.folder / JOURNAL)
 
     def _start(self, cleanup: ExitStack) -> None:
-        for_broker = self.broker.start(self.folder, cleanup)
-        settings = celery_settings(self.column, for_broker=for_broker, manual_section=self.broker.manual_section)
+        settings = {"task_acks_late": True, **self.broker.start(self.folder, cleanup)}
         self._supervisor.environment["FAULTS_SETTINGS"] = json.dumps(settings)
         cleanup.callback(self._supervisor.kill_all)
         if self._has_coord:
-            self._start_node(cleanup)
+            self._start_coord(cleanup)
         for number in range(plan.WORKERS):
             self._start_worker(f"worker-a{number}")
         self._start_beat()
         self.broker.prepare()
         until(lambda: self.journal().all(Due), f"the beat publishes; see {self._supervisor.log(BEAT)}")
 
-    def _start_node(self, cleanup: ExitStack) -> None:
+    def _start_coord(self, cleanup: ExitStack) -> None:
         host, port = cleanup.enter_context(reserve("127.0.0.1")).getsockname()
-        url = self._supervisor.environment["COORD_URL"] = f"coord://{host}:{port}"
-        self._supervisor.start(
-            "n1", "-m", "coord_core.cli.main", "server", f"--nodes=n1={host}:{port}", "--name=n1", "--data-dir=n1"
-        )
+        self._address = f"{host}:{port}"
+        url = self._supervisor.environment["COORD_URL"] = f"coord://{self._address}"
+        self._start_node()
         self._supervisor.wait_for_log("n1", text="leader")
         client = cleanup.enter_context(Client(url))
         self._lot = client.parking(parking_path(Celery(plan.APP_NAME, set_as_current=False)))
+
+    def _start_node(self) -> None:
+        self._supervisor.start(
+            "n1", "-m", "coord_core.cli.main", "server", f"--nodes=n1={self._address}", "--name=n1", "--data-dir=n1"
+        )
 
     def _start_worker(self, name: str) -> None:
         self._supervisor.start_worker(name, app=_APP, concurrency=plan.PROCESSES_PER_WORKER)
@@ -137,7 +131,7 @@ class Cell:
 
     def _start_publisher(self) -> float:
         """Return the time of the first call."""
-        self._supervisor.start("publisher", "-c", f"from {_APP} import publish; publish(fills_workers={self._fills_workers})")
+        self._supervisor.start("publisher", "-c", f"from {_APP} import publish; publish(**{self._variant})")
         calls = until(lambda: self.journal().all(Call), f"the first call is sent; see {self._supervisor.log('publisher')}")
         return calls[0].sent_s
 
@@ -153,8 +147,22 @@ class Cell:
                 for number in range(plan.WORKERS):
                     self._terminate(f"worker-a{number}")
                     self._start_worker(f"worker-b{number}")
+            case Fault.COORD_DOWN:
+                if self._has_coord:
+                    self._take_coord_down()
             case _:
                 self.broker.strike()
+
+    def _take_coord_down(self) -> None:
+        """Kill the node, and start it again.  Meanwhile, record the runs that the workers stop: these cannot do it themselves."""
+        self._supervisor.kill("n1")
+        end_s = time.time() + COORD_DOWN_S
+        while time.time() < end_s:
+            self._sleep(_POLL_INTERVAL_S)
+            for start in outcome.running(self.journal()):
+                if not process_started(start.pid):
+                    append(Ended(start.name, start_s=start.at_s, end_s=time.time(), has_failed=True), self.folder / JOURNAL)
+        self._start_node()
 
     def _sleep(self, duration_s: float) -> None:
         if self.cancelled.wait(max(0, duration_s)):

@@ -28,6 +28,7 @@ class CellOutcome:
     due_never_ran: Set[str]
     due_skipped: int
     delay_s_max: float
+    plain_delay_s_max: float
 
     def problems(self) -> dict[str, Set[str]]:
         by_label = {
@@ -46,10 +47,15 @@ class CellOutcome:
         return {label: names for label, names in by_label.items() if names}
 
     def __str__(self) -> str:
-        counts = [f"{label}: {len(names)}" for label, names in self.problems().items()]
+        counts = [f"{label}: {_count(names)}" for label, names in self.problems().items()]
         if self.due_skipped:
             counts.append(f"due times skipped: {self.due_skipped}")
-        return ", ".join([*counts, f"delay: {self.delay_s_max:.0f} s"])
+        return ", ".join([*counts, f"delay: {self.delay_s_max:.0f} s (plain: {self.plain_delay_s_max:.0f} s)"])
+
+
+def _count(names: Set[str]) -> str:
+    plain = sum(map(plan.is_plain, names))
+    return f"{len(names)} ({plain} plain)" if plain else str(len(names))
 
 
 def evaluate(
@@ -63,6 +69,7 @@ def evaluate(
 ) -> CellOutcome:
     """`pending`: the calls and due times that still have a message in the broker or in the cluster."""
     runs_by_due_time = Counter(run.name for run in journal.all(DueRan))
+    delays = _delays(journal)
     return CellOutcome(
         not_ended=not_ended(journal),
         ran_twice=evaluation.doubled(journal),
@@ -74,7 +81,8 @@ def evaluate(
         due_ran_twice={name for name, count in runs_by_due_time.items() if count > 1},
         due_never_ran=due_never_ran(journal),
         due_skipped=_due_skipped(journal),
-        delay_s_max=_delay_s_max(journal),
+        delay_s_max=max(delays.values(), default=0),
+        plain_delay_s_max=max((delay_s for name, delay_s in delays.items() if plan.is_plain(name)), default=0),
     )
 
 
@@ -137,10 +145,9 @@ def _overlapping(journal: Journal, *, has_limits: bool) -> set[str]:
     return found
 
 
-def _delay_s_max(journal: Journal) -> float:
-    first_starts = {run.name: run.start_s for run in reversed(journal.all(Ended))}
-    delays = [first_starts[name] - due_s for name, due_s in _due_times(journal).items() if name in first_starts]
-    return max(delays, default=0)
+def _delays(journal: Journal) -> dict[str, float]:
+    first_starts = {run.name: run.start_s for run in reversed(journal.all(Ended)) if not run.has_failed}
+    return {name: first_starts[name] - due_s for name, due_s in _due_times(journal).items() if name in first_starts}
 
 
 def _due_times(journal: Journal) -> dict[str, float]:

@@ -18,7 +18,7 @@ BEAT_STOPS_AT_S = 36
 WORKERS = 2
 PROCESSES_PER_WORKER = 4
 
-_LONG_RUN_S = 12
+_LONG_RUN_S, _LONGER_RUN_S = 12, 20
 _LONG_KINDS = ("plain", "singleton", "limit_3")
 
 
@@ -38,8 +38,17 @@ def name_of(headers: Mapping[str, Any]) -> str:
     return str(headers.get("coord_due") or headers["id"])
 
 
-def calls(*, fills_workers: bool = False) -> list[FaultCall]:
-    """`fills_workers`: add long runs, so that no process is free for 12 s.  They still run when the first process becomes free."""
+def is_plain(name: str) -> bool:
+    """Return whether the call with this name is plain also with coord."""
+    return name.startswith("plain-")
+
+
+def calls(*, fills_workers: bool = False, outlasts_lease: bool = False) -> list[FaultCall]:
+    """Return the calls.
+
+    `fills_workers`: add long runs, so that no process is free for 12 s.  They still run when the first process becomes free.
+    `outlasts_lease`: the long runs go on until their worker's session has ended, if the fault keeps it from renewing that.
+    """
     durations = random.Random(1)
     planned: list[FaultCall] = []
 
@@ -53,7 +62,7 @@ def calls(*, fills_workers: bool = False) -> list[FaultCall]:
         add(kind, at_s=0, countdown_s=FAULT_AT_S + 12)
     # These runs outlast the fault.
     for kind in _LONG_KINDS:
-        add(kind, at_s=0.5, extra_s=_LONG_RUN_S)
+        add(kind, at_s=0.5, extra_s=_LONGER_RUN_S if outlasts_lease else _LONG_RUN_S)
     # The backlog.
     for number, kind in enumerate(("limit_1", "rate", *KINDS * 5)):
         add(kind, at_s=1 + number * 0.05)

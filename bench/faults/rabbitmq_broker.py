@@ -12,6 +12,7 @@ import amqp
 
 from bench.faults import plan
 from bench.faults.broker import COMMON_ROWS, QUEUE, Fault
+from tests.coord_celery.manual import quorum_settings
 from tests.coord_celery.rabbitmq import RabbitMQ, RabbitMQCluster
 
 _ALARM_S = 20
@@ -33,9 +34,9 @@ class FaultyRabbitMQ:
     _first: RabbitMQ
     _last: RabbitMQ
 
-    def __init__(self, fault: Fault, *, programs: Path, has_classic_queue: bool = False) -> None:
+    def __init__(self, fault: Fault, *, programs: Path, has_quorum_queue: bool = False) -> None:
         self.fault = fault
-        self.manual_section = "RabbitMQ 3" if has_classic_queue else "RabbitMQ 4"
+        self._settings = quorum_settings() if has_quorum_queue else {}
         self._programs = programs
 
     def start(self, folder: Path, cleanup: ExitStack) -> dict[str, Any]:
@@ -49,7 +50,7 @@ class FaultyRabbitMQ:
             servers = self._first = self._last = RabbitMQ(home, self._programs)
         cleanup.callback(servers.stop, signal.SIGKILL)
         servers.start()
-        return {"broker_url": servers.url}
+        return {"broker_url": servers.url, **self._settings}
 
     def prepare(self) -> None:
         if self.fault is not Fault.NODE_KILLED:

@@ -31,7 +31,6 @@ class FaultyRedis:
         Fault.READONLY: "a failover behind one address",
         Fault.IDLE: "a gateway drops idle connections",
     }
-    manual_section = "Redis"
 
     #: The Redis that the fault strikes, and the one that has the messages afterwards.
     _first: RedisProcess

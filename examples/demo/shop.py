@@ -31,7 +31,6 @@ app.conf.update(
     broker_connection_retry_on_startup=True,
     task_ignore_result=True,
     worker_enable_remote_control=False,
-    worker_prefetch_multiplier=1,
     coord_url=os.environ["DEMO_COORD_URL"],
     coord_session_ttl=float(os.environ["DEMO_TTL"]),
     coord_lease_margin=float(os.environ["DEMO_MARGIN"]),

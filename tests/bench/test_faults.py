@@ -1,11 +1,10 @@
-"""The tables of faults: their evaluation, and what the settings for production promise under each fault."""
+"""The tables of faults: their evaluation, and what coord's defaults promise under each fault."""
 
 import os
 import socket
 import sys
 from pathlib import Path
 
-import kombu
 import pytest
 
 import coord_core
@@ -14,12 +13,12 @@ from bench.day.release import Release
 from bench.faults import outcome, plan
 from bench.faults.__main__ import format_table, select_rows
 from bench.faults.broker import COMMON_ROWS, Fault
-from bench.faults.cell import Cell, Column, celery_settings
+from bench.faults.cell import Cell, Column
 from bench.faults.gateway import Gateway
 from bench.faults.rabbitmq_broker import FaultyRabbitMQ
 from bench.faults.redis_broker import FaultyRedis
 from tests.coord_celery import rabbitmq
-from tests.coord_celery.manual import PAGES, production_settings
+from tests.coord_celery.manual import PAGES
 
 CALLS = {call.name: call for call in plan.calls()}
 KINDS = {call.name: call.kind for call in plan.calls(fills_workers=True)}
@@ -90,9 +89,9 @@ def reason_for_copy(name, journal, logs_by_worker):
     return None
 
 
-def check_production_cell(broker, folder, *, timeout_s=180):
+def check_cell(broker, folder, *, timeout_s=180):
     this_checkout = Release(python=Path(sys.executable), version=coord_core.__version__)
-    cell = Cell(broker, Column.PRODUCTION, release=this_checkout, parent_folder=folder)
+    cell = Cell(broker, Column.COORD, release=this_checkout, parent_folder=folder)
     found = cell.run(timeout_s=timeout_s)
     assert not found.overlapping
     assert not found.hung_processes
@@ -100,34 +99,39 @@ def check_production_cell(broker, folder, *, timeout_s=180):
     if broker.fault is not Fault.READONLY:  # Celery ends each worker that gets this error
         assert not found.ended_processes
     if len(found.ended_processes) < plan.WORKERS:
-        assert not found.not_ended
+        # As in plain Celery, Redis keeps the plain tasks of a lost connection until its visibility timeout.
+        assert all(isinstance(broker, FaultyRedis) and plan.is_plain(name) for name in found.not_ended)
     if broker.fault in COMMON_ROWS:
         assert not found.not_sent
+    if broker.fault in COMMON_ROWS.keys() - {Fault.KILL}:
+        assert not found.not_ended
         assert not found.due_never_ran
     if broker.fault in (Fault.NONE, Fault.ALARM):
         assert not found.due_ran_twice
     assert len(found.not_sent) < sum(call.at_s > plan.FAULT_AT_S for call in CALLS.values()), "the publisher recovers"
     if broker.fault is Fault.IDLE:
         assert not found.ran_twice
+    stopped = {run.name for run in cell.journal().all(Ended) if run.has_failed}
+    assert [KINDS[name] for name in stopped] == (["singleton"] if broker.fault is Fault.COORD_DOWN else [])
     logs_by_worker = {f"celery@{path.stem}": path.read_text() for path in cell.folder.glob("worker-*.log")}
-    for name in (found.ran_twice | found.copies_left) & KINDS.keys():
+    for name in (found.ran_twice | found.copies_left) & KINDS.keys() - stopped:
         assert reason_for_copy(name, cell.journal(), logs_by_worker), f"see {name} in {cell.folder}"
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(kombu.VERSION < (5, 7), reason="the settings for production need Celery 5.7")
 @pytest.mark.parametrize("fault", FaultyRedis.rows, ids=lambda fault: fault.name.lower())
-def test_calls_and_workers_survive_with_the_settings_for_production(fault, tmp_path):
-    check_production_cell(FaultyRedis(fault), tmp_path)
+def test_calls_and_workers_survive_with_the_defaults(fault, tmp_path):
+    check_cell(FaultyRedis(fault), tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not RABBITMQ_PROGRAMS, reason="run `python3 -m scripts.engines rabbitmq`")
 @pytest.mark.parametrize("fault", FaultyRabbitMQ.rows, ids=lambda fault: fault.name.lower())
-def test_calls_and_workers_survive_on_rabbitmq_4_with_the_settings_for_production(fault, tmp_path):
-    broker = FaultyRabbitMQ(fault, programs=Path(RABBITMQ_PROGRAMS))
-    check_production_cell(broker, tmp_path, timeout_s=180 + DEAD_LETTER_RETRY_S)
+def test_calls_and_workers_survive_on_rabbitmq_4_with_the_defaults(fault, tmp_path):
+    """A classic queue is down while its node is, so that row has a quorum queue."""
+    broker = FaultyRabbitMQ(fault, programs=Path(RABBITMQ_PROGRAMS), has_quorum_queue=fault is Fault.NODE_KILLED)
+    check_cell(broker, tmp_path, timeout_s=180 + DEAD_LETTER_RETRY_S)
 
 
 @pytest.mark.parametrize("reason", [LOST_ACKNOWLEDGEMENT, RESTORED_WHILE_RUNNING])
@@ -278,11 +282,11 @@ def test_client_notices_a_dropped_connection_only_at_its_next_request():
         assert client.recv(1) == b""
 
 
-def test_master_name_is_merged_into_the_transport_options_of_the_manual():
-    for_broker = {"broker_url": "sentinel://127.0.0.1", "broker_transport_options": {"master_name": "shop"}}
-    settings = celery_settings(Column.PRODUCTION, for_broker=for_broker, manual_section="Redis")
-    recommended = production_settings("Redis")["broker_transport_options"]
-    assert settings["broker_transport_options"] == {**recommended, "master_name": "shop"}
+def test_stopped_run_counts_as_a_second_run_and_as_a_delay():
+    stopped = [Started(FIRST, retries=0, at_s=1), Ended(FIRST, start_s=1, end_s=14, has_failed=True)]
+    assert evaluate(sent(FIRST), *stopped).not_ended == {FIRST}
+    found = evaluate(sent(FIRST), *stopped, *run(FIRST, 50, 70))
+    assert (found.not_ended, found.ran_twice, found.delay_s_max) == (set(), {FIRST}, 50)
 
 
 def test_table_shows_only_counts_above_zero():
@@ -290,5 +294,5 @@ def test_table_shows_only_counts_above_zero():
     assert format_table({(Fault.DEPLOY, Column.PLAIN): found}, labels=COMMON_ROWS).splitlines() == [
         "| fault | plain Celery |",
         "|---|---|",
-        "| a deploy | not ended: 59, delay: 3 s |",
+        "| a deploy | not ended: 59 (11 plain), delay: 3 s (plain: 3 s) |",
     ]

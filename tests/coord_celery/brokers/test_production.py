@@ -1,4 +1,4 @@
-"""Real workers with the settings of production.md, as the page has them."""
+"""Real workers with the defaults, and with the decisions of production.md as the page has them."""
 
 import json
 import os
@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from tests.coord_celery.conftest import assert_no_overlap
-from tests.coord_celery.manual import production_settings
+from tests.coord_celery.manual import quorum_settings, settings_without_prefetching
 from tests.coord_celery.processes import is_running
 from tests.support.tiers import more, slow
 from tests.support.waiting import TIMEOUT_S, until
@@ -15,8 +15,7 @@ from tests.support.waiting import TIMEOUT_S, until
 
 @pytest.fixture
 def production_shop(make_shop):
-    def make(broker, **changes):
-        settings = production_settings(broker) | changes
+    def make(**settings):
         return make_shop(SHOP_SETTINGS=json.dumps(settings), SHOP_FLOW="1")
 
     return make
@@ -49,8 +48,8 @@ def assert_each_kind_of_task_runs_once(shop):
     "options", [more("-c 2"), slow("--autoscale 2,1"), slow("-c 2 -P threads"), slow("-c 2 -P gevent"), slow("-c 2 -P eventlet")]
 )
 def test_worker_on_redis_prefetches_nothing_and_runs_each_kind_of_task(production_shop, redis_client, options):
-    """Three of the settings change the same channel of kombu, so one could undo another."""
-    shop = production_shop("Redis")
+    """This setting, the lease and safe fetching change the same channel of kombu, so one could undo another."""
+    shop = production_shop(**settings_without_prefetching(is_redis=True))
     gate = shop.gate()
     results = [shop.task("guarded").delay(f"busy-{number}", gate) for number in range(5)]
     worker = shop.start_worker(*options.split())
@@ -68,7 +67,7 @@ def test_worker_on_redis_prefetches_nothing_and_runs_each_kind_of_task(productio
 
 @pytest.mark.slow
 def test_task_of_a_full_worker_on_redis_runs_again_after_a_kill(production_shop):
-    shop = production_shop("Redis", coord_redeliver_after=10)
+    shop = production_shop(coord_redeliver_after=10, **settings_without_prefetching(is_redis=True))
     worker = shop.start_worker("-c", "1")
     gate = shop.gate()
     result = shop.task("guarded_and_redelivered").delay("a", gate)
@@ -83,9 +82,11 @@ def test_task_of_a_full_worker_on_redis_runs_again_after_a_kill(production_shop)
 @pytest.mark.more
 @pytest.mark.xdist_group("celery")
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
-@pytest.mark.parametrize("settings", ["RabbitMQ 3", "RabbitMQ 4"])
+@pytest.mark.parametrize(
+    "settings", [{}, quorum_settings() | settings_without_prefetching(is_redis=False)], ids=["defaults", "quorum"]
+)
 def test_worker_on_rabbitmq_runs_each_kind_of_task(production_shop, settings):
-    shop = production_shop(settings)
+    shop = production_shop(**settings)
     shop.start_worker("-c", "2")
     assert_each_kind_of_task_runs_once(shop)
 
@@ -93,7 +94,7 @@ def test_worker_on_rabbitmq_runs_each_kind_of_task(production_shop, settings):
 @pytest.mark.slow
 def test_sigterm_to_all_processes_kills_the_running_task(production_shop):
     """This is what systemd does without `KillMode=mixed`."""
-    shop = production_shop("Redis")
+    shop = production_shop()
     worker = shop.start_worker("-c", "1")
     result = shop.task("guarded").delay("a", shop.gate())
     run = shop.run_of(result.id)

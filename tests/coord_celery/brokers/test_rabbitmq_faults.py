@@ -18,7 +18,7 @@ from kombu.exceptions import OperationalError
 
 from tests.coord_celery.beat.beat_processes import Beats
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.manual import production_settings
+from tests.coord_celery.manual import quorum_settings
 from tests.coord_celery.rabbitmq import RabbitMQCluster
 from tests.support.tiers import more, slow
 from tests.support.waiting import TIMEOUT_S, until
@@ -299,14 +299,14 @@ def test_worker_goes_on_while_the_node_that_it_was_connected_to_is_down(three_no
     """RabbitMQ 4.2 keeps the worker's queue for remote control on that node, and confirms no command."""
     nodes = three_nodes_of_rabbitmq
     urls = ";".join(node.url for node in nodes)
-    shop = make_shop(SHOP_SETTINGS=json.dumps(production_settings("RabbitMQ 4") | {"broker_url": urls}))
+    shop = make_shop(SHOP_SETTINGS=json.dumps(quorum_settings() | {"broker_url": urls}))
     worker = shop.start_worker("-P", pool, "-c", "2")
     ping = shop.app.control.inspect([f"{worker.name}@localhost"]).ping
     until(ping, "the worker answers")
     nodes[0].stop(signal.SIGKILL)
 
     until(lambda: worker.log.read_text().count("] Connected to amqp") >= 2, "the worker reconnects")
-    later = make_shop(SHOP_SETTINGS=json.dumps({"broker_url": nodes[1].url} | production_settings("RabbitMQ 4")))
+    later = make_shop(SHOP_SETTINGS=json.dumps({"broker_url": nodes[1].url} | quorum_settings()))
 
     def send():
         with contextlib.suppress(OperationalError):  # RabbitMQ 3 refuses messages while the queue elects a leader

@@ -13,7 +13,6 @@ import pytest
 from celery.result import AsyncResult
 
 from tests.coord_celery.conftest import TTL, url_of_new_namespace
-from tests.coord_celery.manual import production_settings
 from tests.coord_celery.processes import with_our_path
 from tests.coord_celery.tools.depot import has_started, make_app
 from tests.support.waiting import until
@@ -101,12 +100,11 @@ def _results_do_not_unsubscribe(monkeypatch):
 
 @pytest.fixture
 def make_depot(tmp_path, broker_url, redis_socket, cluster):
-    """Return a function that makes a depot with the manual's settings for production, and with events."""
+    """Return a function that makes a depot with events."""
     with contextlib.ExitStack() as stack:
 
         def make(*, has_plugin=True, **changes):
-            settings = production_settings("Redis" if broker_url.startswith("redis") else "RabbitMQ 3")
-            settings |= {
+            settings = {
                 "broker_url": broker_url,
                 "result_backend": f"redis+socket://{redis_socket}",
                 "worker_send_task_events": True,

@@ -205,8 +205,6 @@ def shut_down(depot):
 )
 def test_commands_and_signals_work_as_without_the_plugin(make_depot, options):
     settings = {"worker_pool_restarts": True, "coord_events_in_worker": True, "coord_events_logs": True}
-    if "-P" in options:
-        settings |= {"worker_disable_prefetch": False, "coord_kill_programs": False}
     depots = plain, with_plugin = make_depot(has_plugin=False, **settings), make_depot(**settings)
     for depot in depots:
         depot.start_worker(*options.split())
@@ -238,7 +236,7 @@ def test_commands_and_signals_work_as_without_the_plugin(make_depot, options):
     ],
 )
 def test_worker_uses_and_reports_the_new_size_of_its_pool(make_depot, options, command):
-    depot = make_depot(worker_disable_prefetch=False)
+    depot = make_depot()
     depot.start_worker(*options.split())
     depot.wait_ready()
     assert "[]/NAME@localhost/ok" in ask(depot, f"control {command}").keys
