@@ -5,10 +5,12 @@ import asyncio
 import pytest
 
 import coord_core
+from coord_core.client.jobs import Jobs
 from coord_core.machine import VERSION_MAX
+from coord_core.protocol.messages import MACHINE_VERSION_MIN
 from coord_core.replica.health.state_hash_check import COMPARE_EVERY
 from tests.support.cluster.nodes import TIMEOUT_S, Nodes
-from tests.support.cluster.releases import NEXT_VERSION, ROOT, Release, next_release
+from tests.support.cluster.releases import NEXT_VERSION, PREVIOUS_RELEASE_COMMIT, ROOT, Release, next_release, released
 from tests.support.cluster.writer import Writer
 from tests.support.waiting import until
 
@@ -47,6 +49,36 @@ def count_past_a_comparison(nodes: Nodes) -> None:
                 await asyncio.gather(*(counter.add() for _ in range(500)))
 
     nodes.watch(lambda: asyncio.run(count()))
+
+
+@pytest.mark.slow
+def test_last_release_can_come_back_until_the_hold_ends_and_a_connected_client_learns_of_that(tmp_path):
+    """The steps of docs/upgrade.md."""
+    old, version = released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old"), MACHINE_VERSION_MIN
+    hold = ("--hold-version", str(version))
+    with Nodes(3, network="proxy") as nodes:
+        nodes.commands = {name: old.node() for name in nodes.names}
+        nodes.start_all()
+        with nodes.connect() as client:
+            lock = client.lock("/held")
+            grant = lock.acquire(timeout=TIMEOUT_S)
+            for release in (THIS_RELEASE, old, THIS_RELEASE):
+                for name in nodes.names:
+                    start(nodes, name, release, *hold, version=version)
+                count_past_a_comparison(nodes)
+                assert lock.holder().token == grant.token
+                assert not Jobs(client).can_retake
+
+            # End the last hold on a follower, so that the client keeps its connection.
+            held = set(nodes.names)
+            while held:
+                leader = nodes.wait_leader()
+                name = leader if leader in held else min(held)
+                assert lock.holder().token == grant.token
+                start(nodes, name, THIS_RELEASE)
+                held.remove(name)
+            until(lambda: Jobs(client).can_retake, "the client knows the new version")
+            until(lambda: {one and one.machine_version for one in nodes.status().values()} == {VERSION_MAX}, "the new version")
 
 
 @pytest.mark.more

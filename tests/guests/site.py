@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from coord_core.cli.exits import Exit
+from coord_core.machine import VERSION_MAX
 from tests.guests.container import Container
 from tests.guests.manual import Reader, mentioned
 from tests.guests.network import Network
@@ -62,10 +63,20 @@ class Site(Reader):
         self.follow("docs/running.md: Add the console and a nightly backup", on=name, **source)
 
     def prepare_upgrade(self, name: str) -> None:
-        """Follow the steps of an upgrade that come before the node stops."""
-        assert self.follow("docs/upgrade.md: Before you start", on=name) == '"machine_version": 6'
+        """Follow the steps of an upgrade that come before the node stops, and keep the way back open."""
+        assert self.machine_version(name) == 6
+        self.follow("docs/upgrade.md: Hold the machine version", on=name)
         self.follow(INSTALL_PYTHON, on=name)
         self.follow("docs/upgrade.md: 1. Build the new environment", on=name)
+
+    def machine_version(self, name: str = "h1") -> int:
+        return int(self.follow("docs/upgrade.md: Before you start", on=name).removeprefix('"machine_version": '))
+
+    def end_hold(self, *names: str) -> None:
+        for name in names:
+            self.follow("docs/upgrade.md: End the hold", on=name)
+            self.guests[name].wait_for("coord status --check")
+        self.guests[names[0]].wait_for(f"""coord -o json status | grep '"machine_version": {VERSION_MAX}'""")
 
     def releases(self) -> list[str]:
         """Return the release that each node reports."""

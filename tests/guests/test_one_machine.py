@@ -58,6 +58,7 @@ def test_upgrade_from_the_last_release_and_the_way_back_work_with_a_strict_umask
     site.follow(SWITCH, on="h1")
     check_programs(site, __version__, f"/opt/coord-{__version__}")
     assert h1.run(f"/opt/coord/bin/python3 {AUTHORITIES}") == h1.run(f"/usr/bin/python3 {AUTHORITIES}")
+    assert site.machine_version() == 6
     token = site.fencing_token()
 
     site.follow("docs/upgrade.md: Go back", on="h1")
@@ -65,6 +66,7 @@ def test_upgrade_from_the_last_release_and_the_way_back_work_with_a_strict_umask
     assert site.fencing_token() > token
 
     site.follow(SWITCH, on="h1")
+    site.end_hold("h1")
     h1.run(manual.mentioned("docs/upgrade.md: 3. Finish", f"rm -rf /opt/coord-{PREVIOUS_RELEASE}"))
     h1.run("coord install")  # it refuses a unit that differs from its own
     check_programs(site, __version__, f"/opt/coord-{__version__}")

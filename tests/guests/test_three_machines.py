@@ -62,13 +62,17 @@ def test_lock_is_kept_through_an_upgrade_from_the_last_release_and_the_way_back(
         site.prepare_upgrade(name)
     site.hold(["job"])
 
-    for place, release in ((SWITCH, __version__), ("docs/upgrade.md: Go back", PREVIOUS_RELEASE)):
+    for place, release in ((SWITCH, __version__), ("docs/upgrade.md: Go back", PREVIOUS_RELEASE), (SWITCH, __version__)):
         for name in NODES:
             site.follow(place, on=name)
             site.guests[name].wait_for(manual.mentioned(SWITCH, "coord status --check"))
         assert site.releases() == [release] * len(NODES)
-        site.guests["h1"].run(manual.mentioned("docs/upgrade.md: 3. Finish", "coord doctor"))
         site.check_held(["job"])
+        assert site.machine_version() == 6
+
+    site.end_hold(*NODES)
+    site.guests["h1"].run(manual.mentioned("docs/upgrade.md: 3. Finish", "coord doctor"))
+    site.check_held(["job"])
 
 
 def test_lost_machine_is_replaced_while_a_lock_is_held(site):

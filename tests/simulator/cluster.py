@@ -16,7 +16,7 @@ from coord_core.machine.base.versions import VERSION_FIRST
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import CloseAttachment
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import Acknowledge, ClientMessage, Follow, ServerMessage
+from coord_core.protocol.messages import MACHINE_VERSION_MIN, Acknowledge, ClientMessage, Follow, ServerMessage
 from coord_core.protocol.unions import Command
 from coord_core.raft import RaftConfig
 from coord_core.raft.messages import Configuration, SnapshotMetadata
@@ -185,13 +185,15 @@ class Cluster:
         self.nodes: dict[NodeId, Node] = {}
         # Usually all nodes support the newest state machine version from the start.  In the other seeds, all or some of the nodes
         # are upgraded during the run.  A run with large clients always starts with the newest version, because before version 2,
-        # removing a client with many locks blocks the whole cluster.  So does a run with jobs or consumer groups, whose
-        # commands the first version lacks.
+        # removing a client with many locks blocks the whole cluster.  So does a run with consumer groups, whose commands the
+        # first version lacks.  A run with jobs is upgraded from the version of the last release.
         releases = simulator.stream("releases")
         choice = releases.random()
         needs_newest = mix.habits.large_clients or mix.habits.job_workers or mix.habits.consumers
         is_new = choice < 0.7 or needs_newest or mix.shared or mix.addressed
         version = VERSION_MAX if is_new else VERSION_FIRST
+        if mix.habits.job_workers and 0.7 <= choice < 0.95:
+            version = MACHINE_VERSION_MIN
         self._upgrade = RollingUpgrade(simulator, self, releases) if 0.7 <= choice < 0.95 and not mix.shared else None
         self._members = tuple(_make_member(number, version) for number in range(1, mix.nodes + 1))
         self._initial_snapshot = _initial_snapshot(self._members[:1] if mix.shared else self._members)

@@ -6,8 +6,8 @@ from urllib.parse import quote
 import pytest
 from coord_celery.paths import shared_rate_path
 
-from coord_core.client.jobs import Jobs, rate_need
-from coord_core.protocol.jobs import LOCK, PERMITS, Need
+from coord_core.client.jobs import NO_OWNER, Jobs, rate_need
+from coord_core.protocol.jobs import LOCK, PERMITS, HeldPermits, Need, Retake
 from tests.coord_celery.command_line import invoke
 from tests.coord_celery.monitoring.stage import LOT, Stage, arrive, parked, sent
 from tests.support.waiting import until
@@ -37,6 +37,12 @@ def wait_for_pause(stage):
 
 def wait_for_room(stage):
     arrive(stage, CRM, "first", "a", "b")
+
+
+def wait_for_tasks_above_the_limit(stage):
+    for label in ("x", "y"):
+        Jobs(stage.client).retake(Retake(NO_OWNER, (HeldPermits("/crm", 4, 5, 0),), ()), label)
+    arrive(stage, CRM, "a", "b")
 
 
 def wait_for_operator(stage):
@@ -70,6 +76,7 @@ def wait_for_worker(stage):
         (wait_for_pause, "notice: The limit /crm is paused for 2 hours", "paused for 2 hours", "paused"),
         (wait_for_cooldown, "notice: The lock of /report is closed for 5", "closed for 5", "no room"),
         (wait_for_room, "too little room for the next task: 2 tasks wait", "it is next", "no room"),
+        (wait_for_tasks_above_the_limit, "The limit of /crm is exceeded, 8 of 5: 2 tasks wait", "it is next", "no room"),
         (wait_for_limit_of_0, "The limit /crm is paused: its limit is 0", "its limit is 0", "no room"),
         (wait_for_operator, "An operator has set the limit of /crm to 3", "it is next", "no room"),
     ],

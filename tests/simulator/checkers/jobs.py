@@ -1,6 +1,7 @@
 """Checks the promises of ADR 95 after each entry, and that no job is lost.
 
 - F1: a job starts only within its limits and its rate, not during a pause, and not after it is done.
+  A job that has lost its session takes its permits again, even above the limit.  It leaves none under that session.
 - F2: no job waits without a reason (`job_invariants`).
 - F3: few others get a turn for a job's first need while it is the first of its queue.  Earlier jobs of its lock do not count.
 - F4: a job gets few turns.
@@ -15,7 +16,7 @@ from coord_core.machine import Applied
 from coord_core.machine.parking.jobs import Job, JobQueue
 from coord_core.machine.parking.key_queues import Lot
 from coord_core.protocol.base import Moment
-from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Blocked, Need, PauseInfo, PauseState
+from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Blocked, Need, PauseInfo, PauseState, Retake
 from coord_core.protocol.locks import LockInfo, LockRelease
 from coord_core.protocol.parking import Delivery
 from coord_core.protocol.results import Done
@@ -52,14 +53,19 @@ class JobChecks(ParkingChecks):
     _turns: Counter[str] = field(default_factory=Counter)
     #: For the first job of each queue: how many others have got a turn for its first need.
     _overtaken: dict[tuple[str, str], int] = field(default_factory=dict)
+    #: The tokens of the limit's holders after the last entry.
+    _held: set[int] = field(default_factory=set)
 
     def applied(self, machine: ObservedMachine, index: int, command: Command, applied: Applied) -> None:
         check_jobs(machine)
         self._check_runs_once(index, command, applied)
         # A repeated command gets the same answer, with the old fencing token.
         if type(command) is Call and isinstance(applied.result, AllGranted) and applied.result.token == index:
-            assert isinstance(command.operation, AcquireAll)
-            self._check_start(machine, command.operation, applied.result)
+            if isinstance(command.operation, Retake):
+                self._check_retake(machine, command, applied.result)
+            else:
+                self._check_start(machine, command.operation, applied.result)
+        self._held = {holder.token for holder in machine.query(SemaphoreInfo(_LIMIT.path)).holders}
         if type(command) is Call:
             self._check_served(index, command, applied)
         lot = machine.parking.lots.get(LOT)
@@ -105,6 +111,19 @@ class JobChecks(ParkingChecks):
             if not is_within:
                 raise Violation(f"{at} starts, and exceeds {need.path}")
         self.count_event("delayed" if granted.delay_ms else "started")
+
+    def _check_retake(self, machine: ObservedMachine, call: Call, granted: AllGranted) -> None:
+        job = call.operation
+        (permits,) = job.permits
+        state, lock = machine.query(SemaphoreInfo(permits.path)), machine.query(LockInfo(job.own_lock))
+        held = {holder.token: (holder.session, holder.permits) for holder in state.holders}
+        if held.get(granted.token) != (call.session, permits.amount) or lock.holder.token != granted.token:
+            raise Violation(f"entry {granted.token}: {job.owner.label} does not hold what it has taken again")
+        if permits.token in held:
+            raise Violation(f"entry {granted.token}: {job.owner.label} counts twice")
+        self.count_event("moved" if permits.token in self._held else "taken again")
+        if state.taken > state.limit:
+            self.count_event("above the limit")
 
     def _check_turn(self, index: int, lot: Lot, job: Job) -> None:
         key, name = job.queue.key, job.id

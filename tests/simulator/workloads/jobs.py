@@ -8,10 +8,24 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from coord_core.client.session.session import Outcome
-from coord_core.errors import CoordError
+from coord_core.client.session.session import Outcome, SessionState
+from coord_core.errors import CoordError, UnsupportedVersion
 from coord_core.protocol.base import Moment, Owner
-from coord_core.protocol.jobs import LOCK, RATE, SKEW_US_MAX, AcquireAll, AllGranted, Blocked, Expire, Need, Pause, Recheck, Wait
+from coord_core.protocol.jobs import (
+    LOCK,
+    RATE,
+    SKEW_US_MAX,
+    AcquireAll,
+    AllGranted,
+    Blocked,
+    Expire,
+    HeldPermits,
+    Need,
+    Pause,
+    Recheck,
+    Retake,
+    Wait,
+)
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
 from coord_core.protocol.semaphores import SemaphoreRelease
@@ -22,6 +36,8 @@ from tests.simulator.simulator import MILLISECOND, Violation
 from tests.simulator.workloads.parking import DONE_MS, FINAL_PAUSE_US, GRACE_MS, ParkingWorker
 
 CLAIM_MS = 700
+#: The share of the runs with only permits whose process loses its session, besides those that faults hit.
+LOSSES = 0.7
 
 
 class JobWorker(ParkingWorker):
@@ -75,7 +91,13 @@ class JobWorker(ParkingWorker):
                     held = [Need(LOCK, own_lock), *(need for need in job.needs if need.kind != RATE)]
                     started = self._moment()
                     self._shared_records.jobs.started_us[token] = process.simulator.now_us
-                    process.later(delay_ms * MILLISECOND + hold_us, self._release, name, held, token, started)
+                    if key == "limit":
+                        (need,) = job.needs
+                        permits = HeldPermits(need.path, need.amount, need.limit, token)
+                        retake = Retake(owner, (permits,), (process.session.session_id,), own_lock, checks_label=True)
+                        process.later(hold_us, self._go_on, retake, held)
+                    else:
+                        process.later(delay_ms * MILLISECOND + hold_us, self._release, name, held, token, started)
                     return
                 case Blocked(sleep_ms=sleep_ms) if sleep_ms:
                     process.later(sleep_ms * MILLISECOND, self._run_task, turn, name, sleep_ms_max - sleep_ms)
@@ -94,7 +116,39 @@ class JobWorker(ParkingWorker):
 
         self._call(job, then)
 
-    def _release(self, name: str, held: list[Need], token: FencingToken, started: Moment) -> None:
+    def _go_on(self, retake: Retake, held: list[Need]) -> None:
+        """Let a run that holds only permits lose its session now and then.  The lost session stays until it expires."""
+        session = self._process.session
+        if session.session_id in retake.lost and not self._shared_records.is_finishing and self._rng.random() < LOSSES:
+            session.closes_when_lost = False  # its lease has not really ended, so attached processes still rely on it
+            session._on_lease_expired()
+            session.closes_when_lost = True
+        if session.session_id in retake.lost:
+            self._release(retake.owner.label, held, retake.permits[0].token)
+        else:
+            self._process.later(self._rng.choice((1, 1, 500, 2_000)) * MILLISECOND, self._retake, retake, held)
+
+    def _retake(self, retake: Retake, held: list[Need]) -> None:
+        process = self._process
+        if process.session.state is SessionState.CLOSED:
+            self._schedule_next_action()
+            return
+
+        def then(outcome: Outcome) -> None:
+            match outcome:
+                case AllGranted(token=token):
+                    process.later(self._habits.hold_us_max, self._release, retake.owner.label, held, token)
+                case Blocked(reason="copy") | UnsupportedVersion():  # the run is stopped, and the broker still has its message
+                    self._checks.count_event("stopped")
+                    self._schedule_next_action()
+                case CoordError():
+                    process.later(100 * MILLISECOND, self._retake, retake, held)
+                case _:
+                    raise Violation(f"{process.name}: {retake} came back as {outcome}")
+
+        self._call(retake, then)
+
+    def _release(self, name: str, held: list[Need], token: FencingToken, started: Moment | None = None) -> None:
         """Release the needs one after the other.  The last release marks the task as done."""
         need = held.pop()
         release = (LockRelease if need.kind == LOCK else SemaphoreRelease)(need.path, token)

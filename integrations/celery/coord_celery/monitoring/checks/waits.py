@@ -146,6 +146,9 @@ def _explain_full_gate(gate: Gate, name: str, namespace: Namespace) -> _Explanat
         statement = f"The lock of {name} is held"
         remedy = "free the key" if resource_at(gate.path) else "break the lock"
         advice = f"If its holder hangs, {remedy}"
+    elif gate.taken > gate.limit:
+        statement = f"The limit of {name} is exceeded, {gate.taken:,} of {gate.limit:,}"
+        advice = "The limit was lowered, or a worker was cut off from coord. The next task starts when there is room again"
     else:
         statement = f"The limit of {name} is full, {gate.taken:,} of {gate.limit:,}"
         advice = "Raise the limit, or make the tasks shorter"
