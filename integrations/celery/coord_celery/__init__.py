@@ -78,7 +78,7 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     slot           The part of a worker's shared memory in which one pool process, or *child*, records its session and its fence.
     fence          A `LeaseFence`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.
                    `Run.add_fence` sets it before the request for a lock, and `pool/watchdog.py` or `worker/stopper.py` enforces
-                   it.  It has nothing to do with the fencing token.
+                   it.  It has nothing to do with the fencing token.  With `RETAKE`, a run goes on (`running/retaking.py`).
     project        An app's name and broker.  Tasks of two projects can share a lock, but are never duplicates (`project.py`).
 """
 

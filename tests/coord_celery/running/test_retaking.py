@@ -5,11 +5,12 @@ The test's process is the worker, and a test ends its lease.  The cluster keeps 
 """
 
 import threading
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 from coord_celery import Limit, LockLost, limited_task, singleton_task
-from coord_celery.pool.shared_state import LeaseFence
+from coord_celery.pool.shared_state import LeaseFence, StopCause
 from coord_celery.running import runner
 from coord_celery.worker.session import WorkerSession
 
@@ -263,6 +264,21 @@ def test_run_is_stopped_if_a_copy_has_started_meanwhile(running, worker, other, 
         held_back.requests.release()
         held_back.answers.release()
         assert "a copy of its message runs" in until(lambda: is_stopped(task), "the run is stopped")
+
+
+def test_run_is_stopped_if_an_operator_ends_its_session(running, worker, other):
+    run = running().coord._run
+    other.end_session(worker.lease()[0], force=True)
+    with suppress(errors.LostError):
+        worker.client().value("/any").set(b"")  # the worker learns of it
+    until(lambda: run.stoppable.cause is StopCause.SESSION_ENDED, "the run is stopped")
+
+
+def test_lost_session_stays_open_while_a_stopped_task_is_in_a_blocking_call(running, worker):
+    run = running(on_lost="abort").coord._run
+    new = lose_session(worker)
+    until(lambda: run.is_stopping, "the run is told to stop")
+    assert worker._lost_sessions._is_relied_on(new)
 
 
 def test_operator_can_break_the_lock_of_the_message_after_a_retake(running, worker, other, crm):

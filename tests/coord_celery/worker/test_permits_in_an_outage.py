@@ -2,12 +2,14 @@
 
 import os
 import signal
+from types import SimpleNamespace
 
 import pytest
 from celery import states
 from coord_celery.pool.shared_state import process_started
 
 from tests.coord_celery.processes import is_running
+from tests.support.cluster.nodes import Nodes
 from tests.support.tiers import more, slow
 from tests.support.waiting import until
 
@@ -50,7 +52,7 @@ def test_tasks_outlast_an_outage_and_waiting_ones_do_not_slip_in(own_cluster, ma
     running = [start(shop, name, gate) for name in ("own", "own", "shared", "shared", "after its lock")]
     running.append(shop.app.send_task("celery.map", (shop.app.signature("item"), [gate])))
     until(lambda: len(shop.runs()) == len(running), "the item runs")
-    stopped = [start(shop, name, gate) for name in ("one", "abort") if pool in ("prefork", "spawn")]
+    stopped = [start(shop, name, gate) for name in ("one", "abort")]
     waiting = [send(shop, name, gate) for name in ("own", "shared")]
     shop.wait_parked(*waiting)
     (lost,) = {holder.session for holder in holders(shop)}
@@ -112,13 +114,31 @@ def test_retaken_permits_are_released_when_the_process_dies(make_shop):
     until(lambda: not holders(shop, "/mail"), "the permit is released")
 
 
-@pytest.mark.parametrize("force", [more(False), slow(True)])
-def test_task_is_stopped_if_an_operator_ends_its_session(make_shop, background, force):
+@pytest.mark.slow
+def test_task_is_stopped_while_the_cluster_holds_machine_version_6(make_shop):
+    with Nodes(1, flags=("--hold-version", "6")) as nodes:
+        nodes.start_all()
+        shop = make_shop(SimpleNamespace(url=nodes.url().partition("?")[0]), ttl=TTL)
+        worker = shop.start_worker("-c", "1", *TASKS)
+        for _ in range(2):
+            assert shop.task("guarded").delay("key").get(timeout=120)
+        pid = shop.run_of(send(shop, "own", shop.gate()).id).pid
+        worker.process.send_signal(signal.SIGSTOP)
+        until(lambda: not is_running(pid, process_started(pid)), "the task is killed", timeout_s=120)
+        worker.process.send_signal(signal.SIGCONT)
+        worker.kill()
+        shop.workers.clear()
+        shop.app.coord_link.close()
+        shop.client.close()
+
+
+@pytest.mark.parametrize(
+    ("pool", "force"), [more("prefork", False), slow("prefork", True), slow("threads", False), slow("gevent", True)]
+)
+def test_task_is_stopped_if_an_operator_ends_its_session(make_shop, background, pool, force):
     shop = make_shop(ttl="60")
-    shop.start_worker("-c", "1", *TASKS)
+    shop.start_worker("-P", pool, "-c", "1", *TASKS)
     result = start(shop, "own", shop.gate())
-    pid = shop.run_of(result.id).pid
     background(shop.client.end_session, holders(shop, "/celery/limited/own/*/permits")[0].session, force=force)
     until(lambda: result.state == states.FAILURE, "the task has failed", timeout_s=120)
     assert "an operator or the cluster has ended its worker's session" in str(result.result)
-    assert not is_running(pid, process_started(pid))

@@ -100,7 +100,7 @@ class Coord:
         """Ask the cluster whether this run still has its lock.
 
         Raises `LockLost` if it has not: stop working.  Raises `CoordUnavailable` if the cluster does not answer: the run has its
-        lock at most until the lease ends.
+        lock at most until the lease ends.  A run that goes on in an outage, because it holds only permits, gets no error for that.
         """
         if self._run is not None:
             self._run.check()

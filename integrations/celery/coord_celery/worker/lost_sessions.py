@@ -2,7 +2,7 @@
 
 After an outage, the cluster keeps each session for one more TTL.  A client would close its lost session at once, and waiting tasks
 would get the permits of runs that go on (`running/retaking.py`).  So the worker's clients leave that to this module.  The close
-only saves time: it frees the locks of the stopped tasks before the session expires.
+only saves time: it frees the locks of the stopped tasks before the session expires, once these have ended.
 """
 
 import contextlib
@@ -11,6 +11,7 @@ import time
 
 from coord_celery.pool import watchdog
 from coord_celery.pool.shared_state import SharedState
+from coord_celery.worker.stopper import Stopper
 from coord_core import Client, errors
 from coord_core.client.jobs import Jobs, is_lost_by_lease
 from coord_core.types import SessionId
@@ -20,8 +21,10 @@ _POLL_S = 0.05
 
 
 class LostSessions:
-    def __init__(self, shared_state: SharedState | None) -> None:
+    def __init__(self, shared_state: SharedState | None, stopper: Stopper | None) -> None:
+        """A prefork worker has `shared_state`, and any other one has `stopper`."""
         self._shared_state = shared_state
+        self._stopper = stopper
         #: For each run of this process that goes on after a loss: the session that has its permits.
         self._permits: dict[object, int] = {}
         #: The sessions to close, each with the id of its cluster.
@@ -48,16 +51,24 @@ class LostSessions:
             threading.Thread(target=self._close_all, args=(client, session_id), name="coord-close", daemon=True).start()
 
     def on_lost(self, client: Client, session_id: int) -> None:
-        """The worker has lost a session.  If an operator or the cluster has ended it, no pool process goes on with its permits."""
+        """The worker has lost a session.  If an operator or the cluster has ended it, no run goes on with its permits."""
         if is_lost_by_lease(client.session):
             self._unclosed.add((client.session.cluster_id, SessionId(session_id)))
         elif self._shared_state is not None:
             watchdog.stop_holders_of_permits(self._shared_state, session_id)
+        elif self._stopper is not None:
+            self._stopper.stop_holders_of_permits()
+
+    def _is_relied_on(self, session_id: int) -> bool:
+        """Whether a task still works under a session before this one.  A blocking call can delay its stop."""
+        if self._stopper is not None and self._stopper.is_stopping_a_task:
+            return True
+        return self.has_permits_outside(session_id)
 
     def _close_all(self, client: Client, session_id: int) -> None:
         unclosed = list(self._unclosed)
         expired_s = time.monotonic() + client.session.ttl
-        while self.has_permits_outside(session_id) and time.monotonic() < expired_s:
+        while self._is_relied_on(session_id) and time.monotonic() < expired_s:
             time.sleep(_POLL_S)
 
         for cluster_id, lost_id in unclosed:

@@ -62,7 +62,7 @@ class WorkerSession:
         self._stopper = Stopper(settings, self.lease) if shared_state is None else None
         #: An item for each task that holds or requests a lock in this process.
         self._fences: list[LeaseFence] = []
-        self._lost_sessions = LostSessions(shared_state)
+        self._lost_sessions = LostSessions(shared_state, self._stopper)
         self._thread = threading.Thread(target=self._run, name="coord-session", daemon=True)
 
     def start(self) -> None:

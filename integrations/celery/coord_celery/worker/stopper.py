@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from coord_celery.pool.shared_state import StopCause, boottime_ns
+from coord_celery.pool.shared_state import LeaseFence, StopCause, boottime_ns
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.settings import Settings
 from coord_celery.worker.stopped_tasks import reasons_of
@@ -65,6 +65,16 @@ class Stopper:
             task.stop(cause, reasons_of(self._settings, task.task.app.conf)[cause])
         except ValueError as error:
             logger.error("Task %s[%s] cannot be stopped, because sys.monitoring is in use: %s", task.task.name, task.task_id, error)
+
+    def stop_holders_of_permits(self) -> None:
+        """Stop the tasks that would outlast the lease of their session, because it has ended before its lease."""
+        for task in self._watched.copy():
+            if task.fence is LeaseFence.RETAKE:
+                self.stop(task, StopCause.SESSION_ENDED)
+
+    @property
+    def is_stopping_a_task(self) -> bool:
+        return any(task.is_stopping for task in self._watched.copy())
 
     def enforce(self, now_ns: int) -> None:
         """Stop each task whose lease is about to end."""
