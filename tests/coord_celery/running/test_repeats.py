@@ -24,12 +24,14 @@ class Bench:
 
     def __init__(self, app, causes=(LOST,), before_stop=lambda task: None, **options):
         self.app, self.causes, self.started, self.ended, self.requeued = app, list(causes), [], [], []
+        self.stoppables = []
 
         @singleton_task(app, name="sync", shared=False, bind=True, unique_on=("account",), **options)
         def sync(task, account, text=""):
             self.started.append((text, task.request.retries))
             if self.causes:
                 stoppable = task._own_run.stoppable
+                self.stoppables.append(stoppable)
                 try:
                     before_stop(task)
                 finally:
@@ -52,6 +54,8 @@ class Bench:
         request.on_accepted(1, time.monotonic())
         call = "sync", request.id, request.request_dict, request.body, request.content_type, request.content_encoding
         outcome = trace_task_ret(*call, app=self.app)
+        while self.stoppables:
+            self.stoppables.pop().close()  # a worker's session does that
         return request.on_success(outcome) if report else lambda: request.on_success(outcome)
 
     def queued(self):

@@ -9,6 +9,7 @@ raises the exception.  A greenlet that waits gets it from its hub.  `worker/stop
 A task that handles `Stopped`, for example in `finally`, is left alone meanwhile.  If it swallows the exception, it gets it again.
 """
 
+import atexit
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -147,6 +148,7 @@ def _monitor() -> None:
         monitoring.use_tool_id(tool, _TOOL_NAME)
         monitoring.register_callback(tool, monitoring.events.CALL, _on_call)
         monitoring.register_callback(tool, monitoring.events.JUMP, _on_jump)
+        atexit.register(monitoring.clear_tool_id, tool)  # the callbacks cannot work while Python takes this module apart
     monitoring.set_events(tool, monitoring.events.CALL | monitoring.events.JUMP if _stopping else monitoring.events.NO_EVENTS)
 
 

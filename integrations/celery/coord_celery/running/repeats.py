@@ -73,7 +73,7 @@ def _is_repeated(task: Task, request: Any, stop: Stop) -> bool:
     return repeats_of(request.headers) < REPEATS_MAX
 
 
-def _after_result(state: str) -> Details | None:
+def _after_result(state: str | None) -> Details | None:
     """The run has just stored its result, or a copy of its message has run while this worker was frozen."""
     if state == states.SUCCESS:
         return None  # Celery keeps that result, and reports the success
