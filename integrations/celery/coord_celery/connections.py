@@ -67,9 +67,20 @@ def connect(connection: Connection) -> None:
     if connection.transport_cls == "sentinel":  # one attempt asks all sentinels
         retries = 0
     connection.ensure_connection(max_retries=retries, interval_start=0, interval_step=0)
+    close_spare_socket(connection)
     # py-amqp leaves its timeouts to the kernel.  They have no effect with gevent or eventlet, or in the middle of a frame.
     if connection.transport.driver_name == "py-amqp":
         connection.connection.sock.settimeout(connection.transport_options["read_timeout"] or None)
+
+
+def close_spare_socket(connection: Connection) -> None:
+    """Close the socket with which an open connection to Redis would consume.  Kombu opens it just for a PING, and again if needed.
+
+    Small hosted plans allow only 20 sockets.
+    """
+    if type(connection.transport).__module__ == "kombu.transport.redis":
+        for channel in connection.transport.channels:
+            channel.client.connection_pool.disconnect(inuse_connections=False)
 
 
 def close(connection: Connection) -> None:

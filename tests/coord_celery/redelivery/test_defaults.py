@@ -6,8 +6,8 @@ import signal
 from contextlib import contextmanager
 
 import pytest
-from celery import chain
-from coord_celery import singleton_workflow
+from celery import Celery, chain
+from coord_celery import connections, singleton_workflow
 
 from tests.coord_celery.redelivery.conftest import POOLS, logged, names, send, wait_for
 from tests.support.waiting import until
@@ -101,3 +101,11 @@ def test_worker_leaves_the_messages_of_another_app_to_that_apps_workers(make_def
     shop.start_worker("-c", "1")
     wait_for(shop, "end", "prefetched")
     assert not logged(other, "came back")
+
+
+def test_connection_of_the_plugin_has_one_socket_and_can_still_consume(broker):
+    app = Celery(broker=broker.url, set_as_current=False)
+    with connections.opened(connections.for_writing(app)) as connection, connection.SimpleQueue("q") as queue:
+        queue.put("text")
+        until(lambda: len(broker.client.client_list()) == 2, "only the test's own client is connected besides")
+        assert queue.get(timeout=60).payload == "text"

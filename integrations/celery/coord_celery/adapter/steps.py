@@ -9,6 +9,8 @@ FORKING_STEPS = (POOL_STEP, "celery.worker.components:Beat")
 
 #: Bootsteps of the consumer, which start again for each new connection to the broker.
 EVENTS_STEP, TASKS_STEP = "celery.worker.consumer.events:Events", "celery.worker.consumer.tasks:Tasks"
+#: It sends the first event, which opens the connection for events.
+HEART_STEP = "celery.worker.consumer.heart:Heart"
 _CONTROL_STEP = "celery.worker.consumer.control:Control"
 
 

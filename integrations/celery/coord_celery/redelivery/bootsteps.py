@@ -6,8 +6,8 @@ from celery import bootsteps
 
 from coord_celery.adapter.pools import pool_of
 from coord_celery.adapter.redis_leases import Coverage, Lease, LeaseStore, app_id
-from coord_celery.adapter.steps import insert_first
-from coord_celery.connections import TIMEOUT_S
+from coord_celery.adapter.steps import HEART_STEP, insert_first
+from coord_celery.connections import TIMEOUT_S, close_spare_socket
 from coord_celery.redelivery.renewing import Renewer
 from coord_celery.redis_support import RedisSupportStep
 from coord_celery.stamps import RUN_STAMP
@@ -33,7 +33,7 @@ class LeaseStep(bootsteps.StartStopStep):  # type: ignore[misc]
     """Creates the worker's renewer, and reports each new connection to it, and its loss."""
 
     label = "Coord lease"
-    requires = (RedisSupportStep,)
+    requires = (RedisSupportStep, HEART_STEP)
 
     def start(self, consumer: Any) -> None:
         if not consumer.coord_redis.has_lease:
@@ -41,6 +41,8 @@ class LeaseStep(bootsteps.StartStopStep):  # type: ignore[misc]
         app, channel = consumer.app, consumer.task_consumer.channel
         if app.coord_renewer is None:
             app.coord_renewer = _new_renewer(consumer, channel)
+        if consumer.event_dispatcher is not None:  # this makes up for the thread's connection
+            close_spare_socket(consumer.event_dispatcher.connection)
         # The app's timeouts do not apply to the thread, because a request that hangs for so long could outlast the lease.
         app.coord_renewer.on_connected(LeaseStore(channel), LeaseStore(channel, own_timeout_s=TIMEOUT_S))
 

@@ -203,7 +203,8 @@ def _ask_server(connection: Any, former: ServerReport, now: float) -> ServerRepo
     if connections.driver_of(connection) != "redis":
         return former
     try:
-        info = connection.default_channel.client.info()
+        with connection.default_channel.conn_or_acquire() as client:
+            info = client.info()
         run_id = text_of(info["run_id"])
         evicted_keys = int(info["evicted_keys"])
     except Exception:  # noqa: BLE001 - a proxy or an ACL may refuse the command
