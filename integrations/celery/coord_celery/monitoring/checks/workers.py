@@ -314,8 +314,8 @@ def _advice_for_lost_tasks(returning: Sequence[TaskInfo], others: Sequence[TaskI
     if returning:
         advice.append(f"Because of `acks_late`, {_names_of(returning)} will run again without a new call")
     advice.append(
-        "The broker redelivers unacknowledged messages, including prefetched ones: Redis after `coord_redeliver_after` if that is "
-        "set, and otherwise after its `visibility_timeout`"
+        "The broker redelivers unacknowledged messages, including prefetched ones: Redis when the worker's lease has expired, "
+        "but plain tasks only after its `visibility_timeout`, unless `coord_redeliver_after` is set"
     )
     return sentences(*advice)
 
