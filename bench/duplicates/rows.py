@@ -143,9 +143,14 @@ def apply(stage: Stage) -> str:
     return side_by_side(stage, [first, *_publish(stage, 1)])
 
 
+def _outlast_visibility_timeout(stage: Stage, task_id: str) -> None:
+    """Wait until the broker delivers the task again.  With coord it does not, because the worker's lease restarts the timeout."""
+    stage.wait_for(lambda: stage.deliveries(task_id) > 1, 20)
+
+
 def redelivery(stage: Stage) -> str:
     first = _start_task(stage, "acknowledged_late")
-    stage.expect(lambda: stage.deliveries(first.id) > 1, "the broker delivers it again")
+    _outlast_visibility_timeout(stage, first.id)
     return side_by_side(stage, [first])
 
 
@@ -154,7 +159,7 @@ def late_copy(stage: Stage) -> str:
     first = _start_task(stage, "acknowledged_late")
     stage.task("work").delay(2)
     stage.expect(lambda: len(stage.runs()) > 1, "both processes are busy")
-    stage.expect(lambda: stage.deliveries(first.id) > 1, "the broker delivers it again")
+    _outlast_visibility_timeout(stage, first.id)
     stage.open_gate()
     stage.expect(first.ready, "the first run ends")
     runs = lambda: [run for run in stage.runs() if run.task_id == first.id]  # noqa: E731

@@ -1,4 +1,4 @@
-"""Redis behind Sentinel as the broker: the worker, `coord_safe_redis` and beat work as with Redis itself."""
+"""Redis behind Sentinel as the broker: the worker, safe fetching and beat work as with Redis itself."""
 
 import json
 from contextlib import closing
@@ -33,7 +33,7 @@ def sentinel(servers):
 
 
 def test_singleton_tasks_and_beat_deduplication_work_with_redis_sentinel(tmp_path, sentinel, redis_socket, cluster):
-    settings = {"broker_transport_options": {"master_name": "shop"}, "coord_safe_redis": True}
+    settings = {"broker_transport_options": {"master_name": "shop"}}
     shop = open_shop(tmp_path, sentinel, redis_socket, cluster, SHOP_SETTINGS=json.dumps(settings))
     try:
         shop.start_worker("-c", "1")

@@ -100,8 +100,7 @@ def make_app(seeds: list[int], directory: str, broker: str, results: str, coord_
         coord_session_ttl={None: 120, "outage": 15, "kill": 4}[setup.disaster],
         coord_lease_margin=1,
         coord_eager=True,
-        # Otherwise Celery loses the message that a worker is taking from Redis when it is killed.
-        coord_safe_redis=setup.disaster == "kill" and setup.broker == "redis",
+        coord_redeliver_after=False if setup.has_copies else None,  # the lease would restart the visibility timeout
     )
     app.subjects = {}
     for scenario in scenarios:

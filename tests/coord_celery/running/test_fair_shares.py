@@ -26,8 +26,7 @@ LAG_S = 2
 
 @pytest.fixture
 def shop(make_shop, broker_url):
-    settings = '{"coord_safe_redis": true}' if broker_url.startswith("redis") else "{}"
-    shop = make_shop(ttl="8", margin="1", SHOP_CROWD="1", SHOP_VISIBILITY="10", SHOP_SETTINGS=settings)
+    shop = make_shop(ttl="8", margin="1", SHOP_CROWD="1", SHOP_VISIBILITY="10")
     for worker in [shop.start_worker("-c", "4", ready=False) for _ in range(2)]:
         worker.wait_ready()
     return shop

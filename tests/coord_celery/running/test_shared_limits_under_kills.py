@@ -48,8 +48,7 @@ def play(shop, rng):
 @pytest.mark.parametrize("broker_url", ["redis", "rabbitmq"], indirect=True)
 @pytest.mark.parametrize("seed", range(4))
 def test_no_limit_is_exceeded_and_no_call_is_lost(make_shop, seed, broker_url):
-    settings = '{"coord_safe_redis": true}' if broker_url.startswith("redis") else "{}"
-    shop = make_shop(ttl="5", margin="1", SHOP_FLOW="1", SHOP_VISIBILITY="6", SHOP_SETTINGS=settings)
+    shop = make_shop(ttl="5", margin="1", SHOP_FLOW="1", SHOP_VISIBILITY="6")
     calls = play(shop, random.Random(seed))
     served = [result.get(timeout=120) for *_, result in calls]
     runs, holders = runs_of(shop), defaultdict(list)

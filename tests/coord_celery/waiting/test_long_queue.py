@@ -32,8 +32,7 @@ TASK = "in_turn_acknowledged_late"
 def test_queue_loses_and_repeats_no_task_whatever_is_killed(make_shop, broker_url, tasks, keys, kills):
     # A killed worker's tasks wait until its session expires.  The other sessions must not expire, or their workers kill tasks.
     ttl = "10" if kills > 1 else "15"
-    # Without `coord_safe_redis`, Celery can lose a message that a killed worker was just taking from Redis.
-    shop = make_shop(ttl=ttl, margin="1", SHOP_VISIBILITY="5", SHOP_SETTINGS='{"coord_safe_redis": true}')
+    shop = make_shop(ttl=ttl, margin="1", SHOP_VISIBILITY="5")
     killer = Killer(shop, random.Random(tasks), processes=2 if tasks < 1000 else 4)
     killer.start_workers(2 if kills > 1 else 1)
     names, task, gate = [f"k{number}" for number in range(keys)], shop.task(TASK), shop.gate()

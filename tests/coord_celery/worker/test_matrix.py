@@ -311,11 +311,15 @@ def test_waiting_tasks_run_in_order_after_every_kind_of_failure(enter_stage, thr
         play(stage, three_nodes, name, TASKS[ack], event)
 
 
+#: The lease would restart the visibility timeout, so that Redis makes no copies.
+WITHOUT_LEASE = '{"coord_redeliver_after": false}'
+
+
 @pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("name", ["in_turn_acknowledged_late", "skipped_acknowledged_late", "strict_acknowledged_late"])
 def test_message_that_the_broker_considers_lost_runs_once(make_shop, name):
     """The visibility timeout is shorter than the task.  The redelivered copy waits during the run, and is then dropped."""
-    shop = make_shop(SHOP_VISIBILITY="5")
+    shop = make_shop(SHOP_VISIBILITY="5", SHOP_SETTINGS=WITHOUT_LEASE)
     shop.start_worker("-c", "2")
     task, gate = shop.task(name), shop.gate()
     first = task.delay("k", gate)
@@ -331,7 +335,7 @@ def test_message_that_the_broker_considers_lost_runs_once(make_shop, name):
 @pytest.mark.slow
 def test_message_that_is_considered_lost_before_its_eta_runs_once(make_shop):
     """The worker has several copies when the task is due, and runs one after the other."""
-    shop = make_shop(SHOP_VISIBILITY="2")
+    shop = make_shop(SHOP_VISIBILITY="2", SHOP_SETTINGS=WITHOUT_LEASE)
     worker = shop.start_worker("-c", "1")
     result = shop.task("in_turn").apply_async(("k",), countdown=10)
     until(lambda: worker.log.read_text().count(f"[{result.id}] received") > 1, "it is delivered again")
@@ -344,7 +348,7 @@ def test_message_that_is_considered_lost_before_its_eta_runs_once(make_shop):
 @pytest.mark.parametrize("name", ["skipped_acknowledged_late", "strict_acknowledged_late"])
 def test_redelivered_copy_runs_if_the_first_runs_process_dies(make_shop, name):
     """The broker has no message any more, so the parked copy is the only one."""
-    shop = make_shop(SHOP_VISIBILITY="5")
+    shop = make_shop(SHOP_VISIBILITY="5", SHOP_SETTINGS=WITHOUT_LEASE)
     shop.start_worker("-c", "2")
     task, gate = shop.task(name), shop.gate()
     first = task.delay("k", gate)

@@ -102,7 +102,7 @@ def test_workflow_lock_expires_if_a_worker_dies_during_a_step(shop):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_step_that_outlasts_the_visibility_timeout_never_overlaps_itself(make_shop, is_killed):
-    shop = make_shop(ttl="6", margin="1", SHOP_VISIBILITY="3")
+    shop = make_shop(ttl="6", margin="1", SHOP_VISIBILITY="3", SHOP_SETTINGS='{"coord_redeliver_after": false}')
     shop.start_worker("-c", "1", *STEPS)
     gate = shop.gate()
     result = singleton_workflow(step(shop, "long", "safe_step", gate=gate) | step(shop, "last"), "nightly").delay()
