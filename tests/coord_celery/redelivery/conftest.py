@@ -1,9 +1,11 @@
 """A Redis for each test, and a shop whose workers have the tasks of `tasks.py`, and a short lease that covers plain tasks."""
 
 import json
+import math
 from collections import namedtuple
 
 import pytest
+from coord_celery.adapter import redis_full
 from coord_celery.messages import MESSAGE_ID_HEADER
 
 from tests.coord_celery.conftest import TTL, close_shop, open_shop
@@ -27,6 +29,11 @@ class Broker(RedisProcess):
             return all("_kombu." in key or key.endswith("mutex") for key in self.client.keys("*"))
 
         until(is_empty, "Redis has neither messages nor leases", poll_s=0.1)
+
+
+@pytest.fixture(autouse=True)
+def _redis_was_never_full(monkeypatch):
+    monkeypatch.setattr(redis_full, "_refused_s", -math.inf)
 
 
 @pytest.fixture

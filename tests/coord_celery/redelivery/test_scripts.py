@@ -1,7 +1,6 @@
 """Fetching with a lease, on real kombu channels: each message is in its queue or in a lease, also if Redis is full."""
 
 import json
-import math
 import random
 import time
 from contextlib import ExitStack, suppress
@@ -81,8 +80,7 @@ class Worker:
 
 
 @pytest.fixture
-def new_worker(broker, monkeypatch):
-    monkeypatch.setattr(redis_full, "_refused_s", -math.inf)
+def new_worker(broker):
     broker.client.config_set("hz", 500)  # so that short waits are short
 
     def new(safety=Safety.ALWAYS, coverage=None, queues=QUEUES, **options):
