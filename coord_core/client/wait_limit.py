@@ -11,7 +11,7 @@ from typing import Any, Self
 from coord_core.client.core import Core
 from coord_core.client.session.session import SessionState
 from coord_core.client.url import ClientUrl
-from coord_core.errors import UNANSWERED_TEXT, CoordError, DiskFull, OutcomeUnknown, Unavailable
+from coord_core.errors import UNANSWERED_TEXT, CoordError, OutcomeUnknown, RetryableError, Unavailable
 
 _current: ContextVar[WaitLimit | None] = ContextVar("coord_wait_limit", default=None)
 
@@ -59,7 +59,7 @@ class WaitLimit:
         deadline_s = self._deadline_s = outer_deadline_s or time.monotonic() + self._left_s
         try:
             yield max(0.0, deadline_s - time.monotonic())
-        except (Unavailable, DiskFull, OutcomeUnknown) as error:
+        except (RetryableError, OutcomeUnknown) as error:
             self.failure = type(error)(error.message, **error.details)  # without the traceback, which has the caller's data
             raise
         finally:

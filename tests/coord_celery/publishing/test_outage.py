@@ -8,13 +8,14 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 from coord_celery import CoordUnavailable, singleton_workflow
 from coord_celery.messages import CALL_TIME_HEADER
 from coord_celery.publishing import outage
 
-from coord_core import connect, errors
+from coord_core import DistributedValue, connect, errors
 from coord_core.client.for_plugins import WaitLimit
 from coord_core.client.url import parse_url
 from tests.coord_celery.processes import with_our_path
@@ -111,6 +112,14 @@ def test_process_notices_the_end_of_an_outage_without_a_call(app, declare, monke
     is_back.set()
     until(lambda: app.coord_link.connection() not in outage._outages, "the outage is over")
     assert sync.delay(8).id == sync.delay(8).id
+
+
+@pytest.mark.parametrize(
+    ("error", "is_over"), [(errors.SessionExpired, False), (errors.DiskFull, False), (errors.AuthenticationFailed, True)]
+)
+def test_outage_outlasts_the_session_but_does_not_hide_a_refusal(app, monkeypatch, error, is_over):
+    monkeypatch.setattr(DistributedValue, "compare_and_set", Mock(side_effect=error("no")))
+    assert (outage._probe(app.coord_link.connection()) is None) == is_over
 
 
 def test_process_that_was_suspended_forgets_the_outage(app, declare, monkeypatch):

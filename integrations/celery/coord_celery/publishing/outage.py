@@ -10,7 +10,7 @@ A request that fails for lack of an answer starts an *outage* of this process's 
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from weakref import WeakKeyDictionary
@@ -25,7 +25,8 @@ from coord_core.system.greenlets import start_thread
 logger = logging.getLogger("coord.celery")
 
 #: How long one call waits for the cluster, in seconds, unless the URL has a `timeout`.  Most failovers are over by then.
-WAIT_S = 2.9
+#: The manual promises 3 s, which leaves time for a busy process to wake up.
+WAIT_S = 2.8
 #: The background thread starts a request at most this often, in seconds.
 _PROBE_INTERVAL_S = 0.5
 #: An outage is forgotten if the thread's request is overdue by this many seconds, for example because the process was suspended.
@@ -109,9 +110,13 @@ def _probe_until_answer(link: AppLink, connection: ProcessConnection, outage: _O
 
 
 def _probe(connection: ProcessConnection) -> errors.CoordError | None:
-    """Return the error if the cluster still does not answer.  Any other error, such as a refused token, is for the next caller."""
-    limit = WaitLimit(connection.settings.cluster, _wait_s(connection))
-    with limit, suppress(errors.CoordError, OSError, RuntimeError):  # the last: a program that exits cannot start threads
-        # A cluster with full disks still answers reads.  So try a write, which changes nothing, because the value never exists.
-        connection.client().value(OUTAGE_PATH).compare_and_set(1, b"")
-    return limit.failure
+    """Return the error if the cluster still does not answer.  A refusal, such as that of a token, is for the next caller."""
+    try:
+        with WaitLimit(connection.settings.cluster, _wait_s(connection)):
+            # A cluster with full disks still answers reads.  So try a write.  It changes nothing, because the value never exists.
+            connection.client().value(OUTAGE_PATH).compare_and_set(1, b"")
+    except errors.RequestError, OSError, RuntimeError:  # the last: a program that exits cannot start threads
+        return None
+    except errors.CoordError as error:  # also if the session has expired in the outage
+        return error.with_traceback(None)
+    return None
