@@ -20,6 +20,7 @@ from coord_core.protocol.messages import Redirect, Reply, ServerMessage
 from coord_core.protocol.results import Failed
 from coord_core.protocol.topics import TopicAppend, TopicPublish
 from coord_core.protocol.unions import Call, Command
+from coord_core.protocol.upgrades.optional_fields import without_optional_fields
 from coord_core.protocol.upgrades.upgrade_errors import not_known, refusal
 from coord_core.protocol.upgrades.versions import TABLE
 from coord_core.raft.constants import NO_TERM
@@ -242,12 +243,15 @@ class Proposals:
             self._work.add(LeaderState)
 
     def _refuse_unsupported(self, proposals: list[Proposal], version: int, effects: Effects) -> list[Proposal]:
-        """Refuse commands that a member's release does not know, and return the others."""
+        """Refuse commands that a member's release does not know, and return the others, without optional fields."""
         kinds, commands = {proposal.kind for proposal in proposals}, (proposal.command for proposal in proposals)
         if TABLE.know(version, kinds, commands):
             return proposals
         known = []
         for proposal in proposals:
+            if TABLE.needed_by(proposal.command) > version:
+                proposal.command = without_optional_fields(proposal.command)
+                proposal.raw = encode_command(TABLE.known_at(version).plain(proposal.command))
             refused = refusal(proposal.command, version, self._membership.in_force)
             if refused is None:
                 known.append(proposal)

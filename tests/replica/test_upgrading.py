@@ -8,10 +8,12 @@ import pytest
 from coord_core.access import Rights, Role
 from coord_core.machine import VERSION_MAX
 from coord_core.machine.base import versions
+from coord_core.protocol.base import Moment
 from coord_core.protocol.commands import OpenSession, SetMachineVersion
 from coord_core.protocol.counters import Counted, CounterAdd, CounterGet, CounterSet, CounterState
+from coord_core.protocol.locks import LockAcquire, LockRelease
 from coord_core.protocol.messages import Redirect, Submit
-from coord_core.protocol.results import Failed, SessionOpened
+from coord_core.protocol.results import Done, Failed, SessionOpened
 from coord_core.protocol.unions import Operation
 from coord_core.protocol.upgrades import upgrade_errors
 from coord_core.protocol.upgrades import versions as table
@@ -70,6 +72,22 @@ def test_new_operation_works_once_the_state_machine_version_is_raised():
     driver.submit(leader, 1, 2, call(session, 1, CounterAdd("/c", 1)))
     driver.settle()
     assert driver.result(1, 2) == Counted(1, 0)
+
+
+def test_leader_leaves_out_an_optional_field_that_some_member_does_not_know(monkeypatch: pytest.MonkeyPatch):
+    driver = Driver(3)
+    leader = driver.elect()
+    session = driver.open(leader)
+    driver.submit(leader, 1, 2, call(session, 1, LockAcquire("/l", 0, OWNER)))
+    driver.settle()
+    token = driver.result(1, 2).token
+    raft_class, entries = type(driver.replicas[leader]._raft), []
+    propose = raft_class.propose
+    monkeypatch.setattr(raft_class, "propose", lambda raft, data: entries.extend(data) or propose(raft, data))
+    driver.submit(leader, 1, 3, call(session, 2, LockRelease("/l", token, served=Moment(1, 2, 3))))
+    driver.settle()
+    assert driver.result(1, 3) == Done()
+    assert msgspec.msgpack.decode(entries[0][len(timestamp_prefix(0)) :])[-1] == [2, "/l", token, 0]
 
 
 def test_every_node_logs_the_entry_that_raised_the_state_machine_version():

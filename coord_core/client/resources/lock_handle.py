@@ -535,7 +535,7 @@ class AsyncLockHandle(Handle, ABC):
     async def _release(
         self,
         kind: type[LockRelease | SemaphoreRelease | ReadWriteRelease],
-        *fields: int,
+        *fields: Any,
         done: tuple[str, int] | None = None,
         wait: bool = True,
     ) -> None:

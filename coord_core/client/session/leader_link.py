@@ -145,6 +145,8 @@ class LeaderLink:
         self.cluster_id = config.cluster_id
         #: The protocol records that the node's state machine supports, according to its handshake response.
         self.known = TABLE.known_at(FIRST)
+        # The newest version that the node's release supports.
+        self._release_version = FIRST
         self._welcomed_version = FIRST
         # The last leader that a node has named; empty if there is none, or if it has said that it does not lead.
         self._leader = ""
@@ -341,6 +343,7 @@ class LeaderLink:
         self.set_outage_reason(welcome.stopped_by)
         self.cluster_id = welcome.cluster_id
         self.known = TABLE.known_at(welcome.machine_version)
+        self._release_version = welcome.known_version
         self._welcomed_version = welcome.machine_version
         self.learn(welcome.members)
         if not leads(welcome, self.address):
@@ -362,9 +365,10 @@ class LeaderLink:
     def readable(self, body: Command | Query) -> Any:
         """Return a command or query without the fields that are newer than the cluster's machine version.
 
-        If the request needs such a field, it stays as it is, and the leader refuses it.
+        If the request needs such a field, it stays as it is, and the leader refuses it.  Optional fields stay if the node's release
+        knows them: the version may have risen since the Welcome, and otherwise the leader leaves them out.
         """
-        if not self.known.is_enough_for(body):
+        if TABLE.needed_by(body) > self._release_version:
             body = without_optional_fields(body)
         return self.known.plain(body) if self.known.is_enough_for(body) else body
 

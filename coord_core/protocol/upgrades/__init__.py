@@ -2,6 +2,6 @@
 
 - `introduced`: the machine version that has introduced each record and field.
 - `versions`: finds the machine version that a record needs.
-- `optional_fields`: the fields that a client leaves out for an older cluster.
+- `optional_fields`: the fields that are left out for an older cluster.
 - `upgrade_errors`: the errors for records that the cluster does not support yet.
 """

@@ -1,4 +1,4 @@
-"""The fields that only save work.  A client leaves them out for a cluster whose machine version lacks them."""
+"""The fields that only save work.  They are left out while the machine version lacks them, by the leader if its release can."""
 
 from msgspec.structs import replace
 

@@ -8,7 +8,10 @@ import pytest
 from coord_core.client.session import leader_link
 from coord_core.errors import UnsupportedVersion
 from coord_core.machine import VERSION_MAX
+from coord_core.protocol.base import Moment
 from coord_core.protocol.counters import CounterGet, CounterSet
+from coord_core.protocol.locks import LockRelease
+from coord_core.protocol.messages import Welcome
 from coord_core.protocol.unions import Call
 from coord_core.protocol.upgrades.introduced import INTRODUCED
 from coord_core.protocol.upgrades.versions import Table
@@ -54,3 +57,13 @@ def test_low_machine_version_is_no_reason_to_refuse_a_node(known_version):
     script = Script()
     script.acquire()
     assert kinds_of(script.connect(machine_version=1, known_version=known_version)) == ["OpenSession"]
+
+
+@pytest.mark.parametrize(("known_version", "sent"), [(6, [2, "/l", 5, 0]), (7, [2, "/l", 5, 0, [1, 2, 3]])])
+def test_optional_field_is_left_out_only_if_the_release_of_the_node_lacks_it(known_version, sent):
+    """The machine version of a Welcome is outdated as soon as the leader raises it."""
+    script = Script()
+    script.opened()
+    script.session._link.welcomed(Welcome(1, script.session.cluster_id, "n1", (), A, 6, known_version=known_version), script.now_ms)
+    script.session.call(LockRelease("/l", 5, served=Moment(1, 2, 3)), script.now_ms)
+    assert [msgspec.msgpack.decode(each.command)[-1] for each in script.take()] == [sent]
