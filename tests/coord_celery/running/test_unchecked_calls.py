@@ -163,6 +163,25 @@ def test_calls_that_find_the_lock_held_wait_for_the_result(declare, app, ran, du
     assert [result.get(timeout=60) for result in results] == ["first"] * 3
 
 
+def test_no_call_is_skipped_for_one_that_the_running_task_serves(declare, app, ran, during, background):
+    sync, cut_off = declare(rerun_if_dirty=True, max_waiting=1)
+    results = [cut_off.delay(7, text) for text in ("first", "served")]
+
+    def call_again(_):
+        run_next(sync)
+        results.append(sync.delay(7, "during"))
+        run_next(sync)
+
+    during.append(lambda task: background(call_again, task).result(60))
+    run_next(sync)
+    for _ in range(2):
+        dispatch(app)
+        run_next(sync)
+    run_next(sync)  # the unchecked call has let the queued one go first
+    assert (ran, parked(app)) == (["first", "during"], 0)
+    assert results[-1].get(timeout=60) == "during"
+
+
 def test_call_after_a_run_runs(declare, ran):
     sync, cut_off = declare()
     for text in ("first", "second"):

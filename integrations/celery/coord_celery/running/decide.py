@@ -32,7 +32,8 @@ class Action(Enum):
     RUN = auto()
     #: Park the message until it can have all its needs.
     WAIT = auto()
-    #: Park it until one lock is free, which it does not take as a need: that of a copy that runs, or of a workflow.
+    #: Park it until one lock is free, which it does not take as a need: that of a copy that runs, of a workflow, or of a
+    #: run that may serve it.
     WAIT_FOR_LOCK = auto()
     JOIN = auto()
     #: Send it to the broker again, after a pause.  It keeps its id, and uses up no retry.
@@ -173,14 +174,18 @@ def decide(options: GuardOptions, message: Message, blocker: Blocker) -> Outcome
             return _decide_stand_in(options, message, blocker)
         if _joins_holder(message, blocker, policy):
             return Outcome(Action.JOIN, path=blocker.path, other=blocker.holder, timeout=options.wait_timeout)
-    if policy in ("skip", "fail") and _is_conflict(message, blocker) and not _waits_for_result(options, message):
+        if _waits_as_duplicate(options, message, blocker, policy):
+            return Outcome(Action.WAIT_FOR_LOCK, path=blocker.path, other=blocker.holder, timeout=options.wait_timeout)
+    if policy in ("skip", "fail") and _is_conflict(message, blocker):
         return _skip_or_fail(message, blocker, policy)
     return _wait(options, message, blocker, _waiting_max(options, message, blocker, policy))
 
 
-def _waits_for_result(options: GuardOptions, message: Message) -> bool:
-    """Whether the message waits for the holder of its lock, as its duplicate.  With a cooldown, that run may be long over."""
-    return message.is_unchecked and not options._cooldown_s
+def _waits_as_duplicate(options: GuardOptions, message: Message, blocker: Blocker, policy: str) -> bool:
+    """Whether the message waits outside the queue of its key.  It will probably not run, so no call may be skipped for it."""
+    if not message.is_unchecked or blocker.reason != "full":
+        return False
+    return policy == "wait" or not options._cooldown_s  # in a cooldown, the holder may have ended long ago
 
 
 def _conflict_policy(options: GuardOptions, blocker: Blocker) -> str:

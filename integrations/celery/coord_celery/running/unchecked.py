@@ -2,7 +2,7 @@
 
     the key is reserved for it after all   it is no duplicate, and other calls may rely on it: it goes on like any reserved call
     another task is queued for its key     it lets that task go first, for at most `FOLLOW_S`
-    another task has its lock              it waits, and is never skipped (`decide.py`)
+    another task has its lock              it waits for that task, outside the queue of its key (`decide.py`)
     a finished run has served it           it ends as a duplicate of that run.  The cluster decides that, in `AcquireAll`
     otherwise                              it runs
 
