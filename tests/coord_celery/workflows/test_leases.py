@@ -90,7 +90,7 @@ def test_step_that_has_ended_leaves_no_lease(bench):
 
 
 def test_step_that_outlives_the_session_of_its_worker_still_keeps_the_lock(app, bench, monkeypatch):
-    """Only the prefork pool kills it."""
+    """Outside the prefork pool, a step without `acks_late` is not stopped."""
     monkeypatch.setattr(holding, "EXTEND_S_MAX", 0.01)
 
     @app.task(shared=False)
