@@ -62,10 +62,10 @@ class ProcessConnection(Protocol):
     def client(self) -> Client:
         """Return a client with a session.  Raises `CoordError` if there is none."""
 
-    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[[], None] | None:
+    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[..., None] | None:
         """Set what to do with this process, or with this task of it, when the lease ends.  Call it before requesting a lock.
 
-        Returns a function that does it at once, on any thread; None if the task is not stopped.
+        Returns a function that does it at once, on any thread, and takes a `cause`; None if the task is not stopped.
         """
 
     def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
@@ -347,7 +347,7 @@ class PoolChildConnection:
             finally:
                 self._opening.release()
 
-    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[[], None] | None:
+    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[..., None] | None:
         if not fence:
             return None
         self._fences.append(fence)
@@ -378,9 +378,9 @@ class PoolChildConnection:
     def close(self) -> None:
         """Does nothing: the main process closes the attachment when this child has ended."""
 
-    def _stop_process(self, fence: LeaseFence) -> None:
+    def _stop_process(self, fence: LeaseFence, cause: StopCause = StopCause.LOCK_TAKEN) -> None:
         if fence is LeaseFence.ABORT:
-            self.slot().set_kill_cause(StopCause.LOCK_TAKEN)
+            self.slot().set_kill_cause(cause)
         os.kill(os.getpid(), SIGNALS[fence])
 
     def _wait_for_session(self, timeout_s: float) -> int:

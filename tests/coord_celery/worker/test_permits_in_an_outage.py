@@ -102,6 +102,25 @@ def test_task_of_a_frozen_worker_counts_above_the_limit(make_shop, pool):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_task_of_a_frozen_worker_leaves_its_result_to_the_copy_that_runs(make_shop, pool):
+    shop = make_shop(ttl=TTL)
+    frozen, gate = shop.start_worker("-P", pool, "-c", "1", *TASKS), shop.gate()
+    result = start(shop, "shared", gate)
+    freeze(frozen, signal.SIGSTOP)
+    try:
+        shop.start_worker("-c", "1", *TASKS)
+        until(lambda: len(shop.runs()) == 2, "the copy runs", timeout_s=120)
+    finally:
+        freeze(frozen, signal.SIGCONT)
+    until(lambda: "is stopped: a copy of its message runs" in frozen.log.read_text(), "the first run is stopped", timeout_s=120)
+    frozen.stop()
+    assert not result.ready()
+    shop.open_gate(gate)
+    assert result.get(timeout=120) == shop.runs()[1].token
+
+
+@pytest.mark.slow
 def test_retaken_permits_are_released_when_the_process_dies(make_shop):
     shop = make_shop(ttl=TTL)
     worker = shop.start_worker("-c", "1", *TASKS)
@@ -116,7 +135,7 @@ def test_retaken_permits_are_released_when_the_process_dies(make_shop):
 
 @pytest.mark.slow
 def test_task_is_stopped_while_the_cluster_holds_machine_version_6(make_shop):
-    with Nodes(1, flags=("--hold-version", "6")) as nodes:
+    with Nodes(1, flags=("--hold-version", "6"), network="proxy") as nodes:
         nodes.start_all()
         shop = make_shop(SimpleNamespace(url=nodes.url().partition("?")[0]), ttl=TTL)
         worker = shop.start_worker("-c", "1", *TASKS)

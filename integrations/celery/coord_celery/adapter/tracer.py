@@ -32,6 +32,8 @@ class Stop:
     has_successor: bool = False
     #: Whether it had stored its result, and was in a hook.
     has_result: bool = False
+    #: Whether a copy of its message runs elsewhere, and will store the result.
+    has_copy: bool = False
 
 
 class _Wrapper:

@@ -50,6 +50,7 @@ _ADVICE_FOR_STOPS = {
     StopCause.SESSION_ENDED: _SEE_EVENTS,
     StopCause.WORKFLOW_NOT_RENEWED: "coord did not answer, or the task kept the GIL for too long. Raise the workflow's `hold`",
     StopCause.LOCK_TAKEN: _SEE_EVENTS,
+    StopCause.COPY_RUNS: "Its worker was frozen or cut off, so the broker has delivered the message again",
 }
 
 

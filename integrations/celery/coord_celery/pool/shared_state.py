@@ -122,6 +122,8 @@ class StopCause(IntEnum):
     WORKFLOW_NOT_RENEWED = 3
     #: The child has learned that its lock is broken, or that its workflow has lost its lock.  It stops itself.
     LOCK_TAKEN = 4
+    #: The child has gone on without a session, and has learned that a copy of its message runs.  It stops itself.
+    COPY_RUNS = 5
 
 
 class Progress(IntEnum):

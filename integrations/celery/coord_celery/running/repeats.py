@@ -40,6 +40,8 @@ def repeat(task: Task, request: Any, stop: Stop, give_back: Callable[[], object]
 
     `request`: the task's `Context`.  `give_back` lets the broker deliver the message again; None if it is acknowledged.
     """
+    if stop.has_copy:  # a failure would be the result, and call errbacks, although the copy goes on
+        return Details(not_run=True, reason=stop.text)
     if not _is_repeated(task, request, stop):
         return None
 

@@ -20,7 +20,7 @@ from contextlib import suppress
 
 from coord_celery.link import PoolChildConnection
 from coord_celery.messages import RECEIVED
-from coord_celery.pool.shared_state import LeaseFence
+from coord_celery.pool.shared_state import LeaseFence, StopCause
 from coord_celery.running.run_state import Run
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.worker.session import WorkerSession
@@ -164,7 +164,8 @@ class _Retaker:
         with self._mutex:
             if isinstance(answer, Blocked):
                 if not self._has_ended:
-                    run.stop(_REASONS[answer.reason])
+                    cause = StopCause.COPY_RUNS if answer.reason == "copy" else StopCause.LOCK_TAKEN
+                    run.stop(_REASONS[answer.reason], cause)
                 return
             if not self._has_ended:
                 by_path = {part.grant.path: part for part in answer}

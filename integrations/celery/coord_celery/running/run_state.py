@@ -26,7 +26,7 @@ from coord_celery.messages import (
     repeats_of,
 )
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
-from coord_celery.pool.shared_state import LeaseFence, Slot
+from coord_celery.pool.shared_state import LeaseFence, Slot, StopCause
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.reservations.call_time import CallTime
 from coord_celery.running.decide import RUN, Action, Outcome
@@ -148,7 +148,7 @@ class Run:
     #: Why `stop` was called.
     stop_reason: str = ""
     #: Stops the run at once, on any thread.  None: it has no fence, or its pool cannot do that.
-    _enforce: Callable[[], None] | None = field(default=None, init=False)
+    _enforce: Callable[..., None] | None = field(default=None, init=False)
     #: Unregisters the callback `_on_lock_broken`.
     _stop_listening: Callable[[], None] | None = field(default=None, init=False)
 
@@ -443,12 +443,12 @@ class Run:
         if any(grant.broken() == broken for grant in self.grants):
             self.stop(broken.describe())
 
-    def stop(self, reason: str) -> None:
+    def stop(self, reason: str, cause: StopCause = StopCause.LOCK_TAKEN) -> None:
         """Stop the run as its fence says.  Any thread may call it."""
         self.stop_reason = reason
         if self.fence and self._enforce is not None:
             logger.error("Task %s[%s] is stopped: %s", self.task.name, self.task_id, reason)
-            self._enforce()
+            self._enforce(cause=cause)
 
     def remove_fence(self) -> None:
         """Let this run continue when the lease ends."""

@@ -105,12 +105,12 @@ class WorkerSession:
             return 0, 0
         return self._session_id, int(end * 1e9)
 
-    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[[], None] | None:
+    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[..., None] | None:
         self._fences.append(fence)
         if self._stopper is None or not fence:
             return None
         self._stopper.add(task)
-        return partial(self._stopper.stop, task, StopCause.LOCK_TAKEN)
+        return partial(self._stopper.stop, task, cause=StopCause.LOCK_TAKEN)
 
     def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
         if self._stopper is not None:

@@ -33,7 +33,10 @@ REASONS = {
     StopCause.SESSION_ENDED: "an operator or the cluster has ended its worker's session",
     StopCause.WORKFLOW_NOT_RENEWED: "it could not renew its workflow's lock in time",
     StopCause.LOCK_TAKEN: "its lock was taken away",
+    StopCause.COPY_RUNS: "a copy of its message runs",
 }
+#: `Run.stop` logs these, for example with the operator's name and reason.
+_LOGGED_BY_THE_RUN = (StopCause.LOCK_TAKEN, StopCause.COPY_RUNS)
 
 
 def reasons_of(settings: Settings, conf: Any) -> dict[StopCause, str]:
@@ -47,7 +50,7 @@ def reasons_of(settings: Settings, conf: Any) -> dict[StopCause, str]:
 
 def explain_exception(name: str, task_id: str, stopped: Stopped) -> Stop:
     """Log and describe a task that this exception has ended."""
-    if stopped.cause is not StopCause.LOCK_TAKEN:  # that is logged with the operator's name and reason
+    if stopped.cause not in _LOGGED_BY_THE_RUN:
         logger.error("coord stopped %s[%s], because %s", name, task_id, stopped.reason)
     return _describe(name, stopped.cause, stopped.reason, Progress.NONE)
 
@@ -58,6 +61,7 @@ def _describe(name: str, cause: StopCause, reason: str, progress: Progress) -> S
         is_session_lost=cause is StopCause.SESSION_NOT_RENEWED,
         has_successor=progress is Progress.HAS_SUCCESSOR,
         has_result=progress is Progress.HAS_RESULT,
+        has_copy=cause is StopCause.COPY_RUNS,
     )
 
 
@@ -126,8 +130,8 @@ class StoppedTasks:
         return kill
 
     def _log_once(self, kill: _Kill, name: str, task_id: str) -> None:
-        if kill.cause is StopCause.LOCK_TAKEN:
-            return  # the pool process has logged that itself, with the operator's name and reason
+        if kill.cause in _LOGGED_BY_THE_RUN:
+            return
         if kill.logged_id == task_id:
             return
         kill.logged_id = task_id
