@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 QUEUE = "celery"
-COORD_DOWN_S = 30
+OUTAGE_S = 30
 
 
 class Fault(Enum):
     NONE = auto()
     KILL = auto()
     DEPLOY = auto()
-    COORD_DOWN = auto()
+    OUTAGE = auto()
     RESTART = auto()
     FULL = auto()
     FROZEN = auto()
@@ -31,7 +31,7 @@ COMMON_ROWS = {
     Fault.NONE: "none",
     Fault.KILL: "a worker is killed",
     Fault.DEPLOY: "a deploy",
-    Fault.COORD_DOWN: f"coord is down for {COORD_DOWN_S} s",
+    Fault.OUTAGE: f"coord is down for {OUTAGE_S} s",
 }
 
 

@@ -18,7 +18,7 @@ from bench.day.journal import JOURNAL, Call, Due, Ended, Journal, Period, Worker
 from bench.day.release import Release
 from bench.day.supervisor import Supervisor
 from bench.faults import outcome, plan
-from bench.faults.broker import COORD_DOWN_S, Broker, Fault
+from bench.faults.broker import OUTAGE_S, Broker, Fault
 from bench.faults.outcome import BEAT
 from coord_core import Client, ParkingLot
 from coord_core.server.ports import reserve
@@ -53,7 +53,7 @@ class Cell:
         self.cancelled = threading.Event()
         self._supervisor = Supervisor(release, folder=self.folder)
         self._has_coord = column is not Column.PLAIN
-        self._variant = {"fills_workers": broker.fault is Fault.IDLE, "outlasts_lease": broker.fault is Fault.COORD_DOWN}
+        self._variant = {"fills_workers": broker.fault is Fault.IDLE, "outlasts_lease": broker.fault is Fault.OUTAGE}
         self._address = ""
         self._lot: ParkingLot | None = None
         #: The workers and the beat: those that should be running, that have got SIGTERM, and that have exited by themselves.
@@ -147,7 +147,7 @@ class Cell:
                 for number in range(plan.WORKERS):
                     self._terminate(f"worker-a{number}")
                     self._start_worker(f"worker-b{number}")
-            case Fault.COORD_DOWN:
+            case Fault.OUTAGE:
                 if self._has_coord:
                     self._take_coord_down()
             case _:
@@ -156,7 +156,7 @@ class Cell:
     def _take_coord_down(self) -> None:
         """Kill the node, and start it again.  Meanwhile, record the runs that the workers stop: these cannot do it themselves."""
         self._supervisor.kill("n1")
-        end_s = time.time() + COORD_DOWN_S
+        end_s = time.time() + OUTAGE_S
         while time.time() < end_s:
             self._sleep(_POLL_INTERVAL_S)
             for start in outcome.running(self.journal()):

@@ -112,7 +112,7 @@ def check_cell(broker, folder, *, timeout_s=180):
     if broker.fault is Fault.IDLE:
         assert not found.ran_twice
     stopped = {run.name for run in cell.journal().all(Ended) if run.has_failed}
-    assert [KINDS[name] for name in stopped] == (["singleton"] if broker.fault is Fault.COORD_DOWN else [])
+    assert [KINDS[name] for name in stopped] == (["singleton"] if broker.fault is Fault.OUTAGE else [])
     logs_by_worker = {f"celery@{path.stem}": path.read_text() for path in cell.folder.glob("worker-*.log")}
     for name in (found.ran_twice | found.copies_left) & KINDS.keys() - stopped:
         assert reason_for_copy(name, cell.journal(), logs_by_worker), f"see {name} in {cell.folder}"
