@@ -107,6 +107,7 @@ def test_step_that_outlasts_the_visibility_timeout_never_overlaps_itself(make_sh
     gate = shop.gate()
     result = singleton_workflow(step(shop, "long", "safe_step", gate=gate) | step(shop, "last"), "nightly").delay()
     (first,) = started(shop, "long")
+    shop.app.control.cancel_consumer(shop.app.conf.task_default_queue, reply=True, limit=1, timeout=60)  # the other gets the copy
     with shop.app.connection_for_read() as connection:
         qos = connection.default_channel.qos
         until(lambda: qos.restore_visible(interval=1) or connection.default_channel.client.hlen("unacked") == 0, "the copy is sent")
