@@ -147,8 +147,8 @@ def test_running_task_is_not_restored_after_the_idle_connections_of_a_full_worke
     send(shop, "late", "next")
 
     def has_idle_fetcher():
-        # Only the connection that takes messages sends EVAL before the first acknowledgement.
-        return any(client["cmd"] == "eval" and int(client["idle"]) > 3 for client in hosted.client.client_list())
+        # The other connections that send scripts do that every second or two.
+        return any(client["cmd"].startswith("eval") and int(client["idle"]) > 3 for client in hosted.client.client_list())
 
     until(has_idle_fetcher, "the connection is idle", poll_s=0.2)
     hosted.break_connections(fault)

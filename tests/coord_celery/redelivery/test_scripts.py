@@ -250,7 +250,7 @@ def test_worker_pauses_between_attempts_while_redis_is_full(recent_worker, broke
     broker.make_full()
     for _ in range(6):
         worker.poll()
-    assert [name for name, *_ in commands] == ["EVAL", "BLMOVE", "BRPOP", "ZADD", "BRPOP", "ZADD"]
+    assert [name for name, *_ in commands] == ["EVALSHA", "BLMOVE", "BRPOP", "ZADD", "BRPOP", "ZADD"]
     assert caplog.text.count("Redis is full") == 1
 
 
@@ -399,10 +399,20 @@ def test_worker_waits_for_the_priorities_that_are_in_use(new_worker, broker, clo
 
 
 @pytest.mark.usefixtures("_long_waits")
+@pytest.mark.parametrize("safety", [Safety.ALWAYS, Safety.UNLESS_SLOWER])
+def test_worker_sends_the_script_again_if_redis_has_forgotten_it(new_worker, broker, safety):
+    worker = new_worker(safety, queues=QUEUES[:1])
+    worker.wait_blocked(broker)
+    broker.client.script_flush()
+    worker.publish(1)
+    assert leased_at(worker.take())
+
+
+@pytest.mark.usefixtures("_long_waits")
 def test_worker_continues_with_brpop_if_redis_starts_to_refuse_the_script(new_worker, broker, caplog):
     worker = new_worker(Safety.UNLESS_SLOWER, queues=QUEUES[:1])
     worker.wait_blocked(broker)
-    broker.client.execute_command("ACL", "SETUSER", "default", "-eval")
+    broker.client.execute_command("ACL", "SETUSER", "default", "-lindex")
     worker.publish(1)
     worker.publish(2)
     assert [worker.take().headers["id"] for _ in range(2)] == [1, 2]

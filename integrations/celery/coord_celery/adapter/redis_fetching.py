@@ -255,6 +255,8 @@ class Fetcher:
         moved = self._read_response() if self._sent is _Command.WAIT else None
         response = self._read_response()
         self._responded_s = min(self._responded_s, monotonic())
+        if self._sent in (_Command.TAKE, _Command.WAIT):
+            self._scripts.is_take_cached = not isinstance(response, Exception)
         if isinstance(response, Exception):
             if isinstance(moved, bytes):
                 self._undo_move()
@@ -294,6 +296,8 @@ class Fetcher:
         if is_full(error):
             warn_full()
             self._next = _Command.PAUSE
+            return
+        if type(error).__name__ == "NoScriptError":  # the next command has the whole script
             return
         has_used_script = self._sent in (_Command.TAKE, _Command.WAIT)
         if is_temporary(error) or not has_used_script or self._safety is Safety.ALWAYS:

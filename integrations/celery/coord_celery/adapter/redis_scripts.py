@@ -8,6 +8,7 @@ A full Redis (`redis_full.py`) refuses to hand out a message, because its task c
 task.  But it runs the other commands, which need no additional memory.  Kombu's own are in a MULTI, which it would refuse.
 """
 
+import hashlib
 import json
 import time
 from collections.abc import Sequence
@@ -175,6 +176,9 @@ class MessageScripts:
         self._covered = ("" if lease is None else "*"), ""
         if lease is not None and coverage is not None:
             self._covered = "\n".join(["", *coverage.tasks, ""]), coverage.stamp
+        #: Whether Redis has run the script that takes messages, and so knows it by its hash.
+        self.is_take_cached = False
+        self._take_hash = ""
         #: The message that the channel is delivering, if it is recorded.
         self.taken: Taken | None = None
 
@@ -188,6 +192,9 @@ class MessageScripts:
     def take_command(self, keys: Sequence[str], exits: int, now: float) -> list[Any]:
         """`keys`: from `keys_to_take`, for `exits` queues."""
         source, all_keys, arguments = self._script(_TAKE, self._lease, keys, now, next_place(), exits, *self._covered)
+        if self.is_take_cached:
+            return ["EVALSHA", self._take_hash, len(all_keys), *all_keys, *arguments]
+        self._take_hash = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
         return ["EVAL", source, len(all_keys), *all_keys, *arguments]
 
     def record(self, text: bytes, properties: dict[str, Any]) -> None:
