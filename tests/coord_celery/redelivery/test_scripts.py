@@ -154,9 +154,26 @@ def test_lapse_counts_for_a_message_that_was_read_but_had_not_reached_the_plugin
     worker.publish(1)
     worker.poll()
     renewals.record_lapse()
-    request = SimpleNamespace(message=worker.messages[0], request_dict={RECEIVED: time.time() + 1})
+    time.sleep(0.002)  # lapses are recorded in milliseconds
+    request = SimpleNamespace(message=worker.messages[0], request_dict={RECEIVED: time.time()})
     Renewer(worker.lease, renewals, Pool.PROCESSES).on_received(request, are_copies_dropped=True)
     assert renewals.has_lapsed_since(request.request_dict[RECEIVED])
+
+
+@pytest.mark.usefixtures("_long_waits")
+@pytest.mark.parametrize("has_lapsed", [False, True])
+def test_message_does_not_count_as_received_before_it_was_published(new_worker, broker, has_lapsed):
+    """Otherwise a run just before an unchecked call would serve that call."""
+    worker, renewals = new_worker(queues=QUEUES[:1]), Renewals()
+    worker.wait_blocked(broker)
+    published_at = time.time()
+    worker.publish(1)
+    worker.take()
+    if has_lapsed:
+        renewals.record_lapse()
+    request = SimpleNamespace(message=worker.messages[0], request_dict={RECEIVED: time.time()})
+    Renewer(worker.lease, renewals, Pool.PROCESSES).on_received(request, are_copies_dropped=True)
+    assert request.request_dict[RECEIVED] >= published_at
 
 
 def test_worker_records_a_message_that_lua_cannot_read(new_worker, broker):

@@ -107,8 +107,10 @@ class Renewer:
         delivery = _Delivery(request, str(request.message.delivery_tag), self._lease, time.monotonic())
         if added_at is None:
             self._add(delivery)
-        elif RECEIVED in request.request_dict:
-            request.request_dict[RECEIVED] = added_at  # `copies.py` must see each late renewal since then
+        elif self._renewals.has_lapsed_since(added_at):
+            # `copies.py` sees only lapses since the time of receipt.  That time must not move back: the script may have waited
+            # since before the message was published, and `running/unchecked.py` would take an earlier run for a later one.
+            self._renewals.record_lapse()
         self._arrivals.append(delivery)
 
     def _add(self, delivery: _Delivery) -> None:
