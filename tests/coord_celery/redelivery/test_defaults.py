@@ -88,6 +88,16 @@ def test_task_without_acks_late_leaves_the_lease_when_it_starts(make_default_sho
     broker.wait_leased(0)
 
 
+@pytest.mark.more
+def test_plain_step_without_acks_late_leaves_the_lease_when_it_starts_in_the_pool_solo(make_default_shop, broker):
+    shop = make_default_shop()
+    shop.start_worker("-P", "solo")
+    step = shop.app.signature("early", ("step", shop.gate()), immutable=True)
+    singleton_workflow(chain(step, app=shop.app), "nightly").delay().forget()
+    wait_for(shop, "start", "step")
+    broker.wait_leased(0)
+
+
 @pytest.mark.slow
 def test_worker_leaves_the_messages_of_another_app_to_that_apps_workers(make_default_shop, broker):
     shop = make_default_shop(transport={"priority_steps": list(range(10)), "sep": ":"})

@@ -208,6 +208,8 @@ class CoordRequest:
         super().on_accepted(pid, time_accepted)  # type: ignore[misc]
         if self._is_deferred and not self.acknowledged:
             _accepted[self.request_dict[DELIVERY]] = self
+        elif self.acknowledged and (link := getattr(self.task.app, "coord_link", None)) and link.has_solo_pool:
+            self._report_if_delayed()
 
     def acknowledge(self) -> None:
         """Acknowledge the message.  If that is deferred, skip the one call that Celery makes from `on_accepted`."""
@@ -355,6 +357,10 @@ class CoordRequest:
         except Exception as error:  # noqa: BLE001 - gevent and eventlet have different ones
             self.acknowledged = True
             logger.warning("after the acknowledgement of a task, the prefetch count was not changed: %s", error)
+        self._report_if_delayed()
+
+    def _report_if_delayed(self) -> None:
+        """Tell the lease on Redis if Celery has put off the acknowledgement until the end of the body."""
         renewer = getattr(self.task.app, "coord_renewer", None)
         if renewer is not None and not self.message.acknowledged:
             renewer.on_acknowledgement_delayed(self)

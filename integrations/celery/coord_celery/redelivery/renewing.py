@@ -126,7 +126,7 @@ class Renewer:
 
         By default, take its message out of the lease.  If the worker froze, nothing would keep the copy from running, too.
         """
-        if self.coverage is None:
+        if self.coverage is None or RECEIVED not in request.request_dict:  # a plain task that is no step is in no lease
             return
         try:
             self._consumer_store.remove(self._lease, str(request.message.delivery_tag))
