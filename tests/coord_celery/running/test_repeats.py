@@ -8,7 +8,7 @@ from celery import states
 from celery.app.trace import trace_task_ret
 from celery.exceptions import WorkerLostError
 from celery.utils.imports import symbol_by_name
-from coord_celery import LimitedOptions, SingletonOptions, callbacks, singleton_task
+from coord_celery import Limit, LimitedOptions, SingletonOptions, callbacks, singleton_task
 from coord_celery.pool.shared_state import StopCause
 from coord_celery.running import repeats
 from coord_celery.task_message import receive
@@ -164,6 +164,17 @@ def test_task_that_has_waited_is_repeated(app):
     dispatch(app)
     bench.handle_all()
     assert (result.get(timeout=1), parked(app)) == ("a", 0)
+
+
+@pytest.mark.parametrize("options", [{}, {"on_duplicate": "replace"}, {"debounce": 1}], ids=str)
+def test_task_that_was_recorded_at_its_start_is_repeated(app, options):
+    bench = Bench(app, until="start", limits=[Limit("database", limit=1)], **options)
+    result = bench.task.delay(7, "a")
+    message = take(bench.task)
+    bench.handle(message, redelivered=True)
+    bench.handle(message, redelivered=True)
+    bench.handle_all()
+    assert (result.state, bench.started) == (states.SUCCESS, [("a", 0)] * 2)
 
 
 @pytest.mark.parametrize("ignore_result", [False, True])

@@ -4,7 +4,8 @@ The worker's main process does that in every pool, when the run has ended, and i
 `retry_on_worker_lost` and `reject_on_worker_lost` add no second run.
 
 Rule: the *repeat* is a copy of the stopped run's message, like a requeue.  So only one of it and the broker's redeliveries runs
-(`copies.py`), and it waits until the lost session has given up its lock.
+(`copies.py`), and it waits until the lost session has given up its lock.  Only a message that may have been recorded as run
+at its start (`finish.release_at_start`) gets a new id, or its repeat would be dropped.
 """
 
 import logging
@@ -21,7 +22,16 @@ from coord_celery import connections
 from coord_celery.adapter.tracer import Stop, ignores_result
 from coord_celery.copies import held_long_s
 from coord_celery.events.details import Details
-from coord_celery.messages import ADMISSION_HEADERS, ATTEMPT_HEADER, REPEATS_HEADER, headers_of_copies, may_share_id, repeats_of
+from coord_celery.messages import (
+    ADMISSION_HEADERS,
+    ATTEMPT_HEADER,
+    MESSAGE_ID_HEADER,
+    REPEATS_HEADER,
+    headers_of_copies,
+    may_share_id,
+    random_id,
+    repeats_of,
+)
 from coord_celery.running import results
 from coord_celery.task_message import TaskMessage
 
@@ -96,6 +106,8 @@ def _message_of_repeat(task: Task, request: Any) -> TaskMessage:
     headers = {name: value for name, value in message.headers.items() if name not in ADMISSION_HEADERS}
     headers[ATTEMPT_HEADER] = 1
     headers[REPEATS_HEADER] = repeats_of(request.headers) + 1
+    if task.coord_options._is_over_at_start and not task.acks_late:
+        headers[MESSAGE_ID_HEADER] = random_id()
     return TaskMessage(message.body, headers, message.options)
 
 
