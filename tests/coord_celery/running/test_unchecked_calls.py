@@ -218,6 +218,19 @@ def test_run_that_is_lost_serves_no_call(declare, app, ran):
     assert ran == ["second"]
 
 
+def test_call_that_runs_because_the_other_task_has_no_result_keeps_its_errback(declare, app, ran, during):
+    sync, cut_off = declare()
+    first = cut_off.delay(7, "first")
+    cut_off.apply_async((7, "second"), link_error=app.signature("errback"))
+    run_next(sync)
+    app.backend.forget(first.id)
+    app.backend.mark_as_retry(first.id, KeyError("its id is used again"))
+    during.append(raising(KeyError("gone")))
+    with mock.patch.object(type(app.backend), "_call_task_errbacks") as call_errbacks:
+        run_next(sync)
+    assert (ran, call_errbacks.call_count) == (["first", "second"], 1)
+
+
 def test_run_before_the_eta_does_not_serve_a_call(declare, ran):
     sync, cut_off = declare()
     cut_off.apply_async((7, "later"), countdown=3600)

@@ -140,8 +140,10 @@ def end_as_served(run: Run, server: Owner) -> Outcome | None:
     if run.task._coord_link.settings.project.is_other(Project.of_owner(server)):
         return None
     reason = f"it was sent without a check for duplicates, and task {server.label} has done its work"
+    errbacks = run.request.errbacks
     outcome = end_as_duplicate(run, server.label, reason)
     if outcome.action is Action.REQUEUE:  # that task has no result yet, although it has finished: its id is used again
+        run.request.errbacks = errbacks
         return None
     return outcome
 
