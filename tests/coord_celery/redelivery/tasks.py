@@ -1,5 +1,6 @@
 """Further tasks for the shop's workers.  Each run notes its start and its end in the file `notes`, beside the shop's log."""
 
+import ctypes
 import os
 import signal
 import time
@@ -15,6 +16,13 @@ def note(event, name):
     worker = current_task.request.hostname.partition("@")[0]
     with Path(os.environ["SHOP_LOG"]).with_name("notes").open("a") as notes:
         notes.write(f"{event} {name} {worker} {time.monotonic()}\n")
+
+
+def hold_gil(name, gate):
+    """Let no other thread run from the start until the gate is open."""
+    notes = Path(os.environ["SHOP_LOG"]).with_name("notes")
+    script = f"echo start {name} worker 0 >> '{notes}'; until [ -e '{gate}' ]; do sleep 0.1; done"
+    ctypes.PyDLL(None).system(script.encode())
 
 
 def work(name, gate=None, pause_s=0.02):
@@ -55,6 +63,8 @@ app.task(name="late", shared=False, acks_late=True)(work)
 app.task(name="requeued", shared=False, acks_late=True)(requeue_once)
 singleton_task(app, name="singleton", shared=False, acks_late=True)(work)
 limited_task(app, name="limited", shared=False, limit=3)(work)
+app.task(name="holding_gil", shared=False)(hold_gil)
+limited_task(app, name="limited_holding_gil", shared=False, limit=1)(hold_gil)
 app.task(name="blaming", shared=False, acks_late=True)(blame_another_redis)
 app.task(name="retried", shared=False, acks_late=True)(retry_once)
 singleton_task(app, name="retried_singleton", shared=False, acks_late=True)(retry_once)

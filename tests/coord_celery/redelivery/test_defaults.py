@@ -88,14 +88,24 @@ def test_task_without_acks_late_leaves_the_lease_when_it_starts(make_default_sho
     broker.wait_leased(0)
 
 
-@pytest.mark.more
-def test_plain_step_without_acks_late_leaves_the_lease_when_it_starts_in_the_pool_solo(make_default_shop, broker):
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("pool", ["threads", "solo", "gevent"])
+@pytest.mark.parametrize("is_step", [False, True])
+def test_task_without_acks_late_leaves_the_lease_before_it_keeps_the_gil(make_default_shop, broker, pool, is_step):
+    """These pools leave the acknowledgement to the worker's loop, which cannot run then."""
     shop = make_default_shop()
-    shop.start_worker("-P", "solo")
-    step = shop.app.signature("early", ("step", shop.gate()), immutable=True)
-    singleton_workflow(chain(step, app=shop.app), "nightly").delay().forget()
-    wait_for(shop, "start", "step")
-    broker.wait_leased(0)
+    shop.start_worker("-P", pool, "-c", "2")
+    gate = shop.gate()
+    if is_step:
+        step = shop.app.signature("holding_gil", ("running", gate), immutable=True, countdown=1)
+        singleton_workflow(chain(step, app=shop.app), "nightly").delay().forget()
+    else:
+        send(shop, "limited_holding_gil", "running", gate)
+    try:
+        wait_for(shop, "start", "running")
+        broker.wait_leased(0)
+    finally:
+        shop.open_gate(gate)
 
 
 @pytest.mark.slow

@@ -208,7 +208,7 @@ class CoordRequest:
         super().on_accepted(pid, time_accepted)  # type: ignore[misc]
         if self._is_deferred and not self.acknowledged:
             _accepted[self.request_dict[DELIVERY]] = self
-        elif self.acknowledged and (link := getattr(self.task.app, "coord_link", None)) and link.has_solo_pool:
+        elif self.acknowledged and (link := getattr(self.task.app, "coord_link", None)) and not link.has_pool_processes:
             self._report_if_delayed()
 
     def acknowledge(self) -> None:
@@ -357,10 +357,9 @@ class CoordRequest:
         except Exception as error:  # noqa: BLE001 - gevent and eventlet have different ones
             self.acknowledged = True
             logger.warning("after the acknowledgement of a task, the prefetch count was not changed: %s", error)
-        self._report_if_delayed()
 
     def _report_if_delayed(self) -> None:
-        """Tell the lease on Redis if Celery has put off the acknowledgement until the end of the body."""
+        """Tell the lease on Redis if the acknowledgement is left to the worker's loop, which the task may keep from running."""
         renewer = getattr(self.task.app, "coord_renewer", None)
         if renewer is not None and not self.message.acknowledged:
             renewer.on_acknowledgement_delayed(self)
@@ -403,6 +402,7 @@ def acknowledge_soon(name: str, hub: Any) -> None:
         request._acknowledge_now()
     else:
         request._acknowledge_on(hub)
+    request._report_if_delayed()
 
 
 def was_given_to_pool(request: Any) -> bool:

@@ -8,6 +8,7 @@ After a lost connection, the worker takes a new lease, and moves to it the messa
 with the others, as if its worker had died.
 """
 
+import threading
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -65,6 +66,8 @@ class Renewer:
         self._pool = pool
         self._arrivals: deque[_Delivery] = deque()
         self._log = ThrottledLog()
+        #: Tasks that start together must not use up the consumer's pool of connections.
+        self._removing = threading.Lock()
         self._stop_requests: SimpleQueue[bool] = SimpleQueue()
         self._thread: Thread | None = None
 
@@ -122,16 +125,25 @@ class Renewer:
             )
 
     def on_acknowledgement_delayed(self, request: Any) -> None:
-        """The pool `solo` is starting a task without `acks_late`, and acknowledges it only after its body.
+        """A task without `acks_late` is starting in this process, and may keep the worker's loop from acknowledging it.
 
         By default, take its message out of the lease.  If the worker froze, nothing would keep the copy from running, too.
+        The task's thread calls this.
         """
         if self.coverage is None or RECEIVED not in request.request_dict:  # a plain task that is no step is in no lease
             return
         try:
-            self._consumer_store.remove(self._lease, str(request.message.delivery_tag))
+            self._remove(str(request.message.delivery_tag))
         except Exception as error:  # noqa: BLE001 - as above
             self._log.warning("task %s stays in the lease, so it can run twice if this worker freezes: %s", request.id, error)
+
+    def _remove(self, tag: str) -> None:
+        if not self._removing.acquire(timeout=TIMEOUT_S):
+            raise TimeoutError("Redis has not responded to another task")
+        try:
+            self._consumer_store.remove(self._lease, tag)
+        finally:
+            self._removing.release()
 
     def stop(self) -> None:
         """Stop renewing.  Messages that kombu could not give back stay in the lease until it expires."""
