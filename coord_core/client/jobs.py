@@ -20,6 +20,7 @@ from coord_core.client.resources.limiter import parse_rate
 from coord_core.client.resources.lock_handle import RELEASE_ERRORS, AsyncGrant, broken_error, translate_release_error
 from coord_core.client.session.session import BY_LEASE, SessionState
 from coord_core.client.view import SessionView
+from coord_core.client.wait_limit import with_timeout
 from coord_core.errors import LockLost
 from coord_core.protocol.base import Moment, Owner
 from coord_core.protocol.commands import CloseSession
@@ -206,13 +207,18 @@ class Jobs:
         done: tuple[str, float] | None = None,
         served: Moment | None = None,
         wait: bool,
+        wait_s: float | None = None,
     ) -> None:
         """Release what is still held of these parts, even if the caller is interrupted.  Raises as `DistributedLock.release` does.
 
         The first part is released with `quarantine` and `served` if it is a lock, and with the path and the TTL of the job's mark.
+        `wait_s`: raise `OutcomeUnknown` after so many seconds.  The release goes on.
         """
         quarantine_ms = arguments.closed_ms("quarantine", quarantine)
-        self._client.run(partial(self._release, parts, quarantine_ms, done, served, wait=wait), finish=True, wait=wait)
+        release = partial(self._release, parts, quarantine_ms, done, served, wait=wait)
+        if wait and wait_s is not None:
+            release = partial(with_timeout, self._core, release, wait_s)
+        self._client.run(release, finish=True, wait=wait)
 
     async def _release(
         self, parts: Sequence[Part], quarantine_ms: int, done: tuple[str, float] | None, served: Moment | None, *, wait: bool
@@ -239,7 +245,7 @@ class Jobs:
             raise lost
         for grant, answer, turn in answers if wait else ():
             try:
-                await answer
+                await asyncio.shield(answer)
             except RELEASE_ERRORS as error:
                 if (meaning := translate_release_error(error, grant.path, grant.token, turn)) is not error:
                     raise meaning from error

@@ -22,7 +22,7 @@ from coord_celery.events.calls import calls
 from coord_celery.events.observer import Observer
 from coord_celery.events.recorder import Recording
 from coord_celery.messages import OBSERVED, PARKED_HEADER, forget_waiting, turn_keys
-from coord_celery.pool.arrival_order import give_ticket
+from coord_celery.pool import arrival_order
 from coord_celery.pool.stoppable import Stopped
 from coord_celery.publishing.monitored import is_in_beat
 from coord_celery.publishing.publish import send_call
@@ -116,6 +116,7 @@ def prepare(
             defers_ack=defers_ack,
             pool_processes=pool_processes if defers_ack else None,
             keeps_result=keeps_result,
+            failed=arrival_order.finish,
             repeat=repeats.repeat,
             record=record,
             observe=observe,
@@ -159,7 +160,7 @@ def _prepare_request(request: Any) -> bool:
     if is_guarded:
         request.request_dict.setdefault(DELIVERY, "")  # the runner tells by this field that a worker has received the message
         request.request_dict[OBSERVED] = True
-        give_ticket(request)
+        arrival_order.give_ticket(request)
         acknowledge_former(request.message)
     return True
 

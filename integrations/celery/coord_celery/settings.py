@@ -47,6 +47,10 @@ logger = logging.getLogger("coord.celery")
 
 MARGIN_S = 2
 
+#: `Settings.wait_s`, unless the URL has a `timeout`.  Most failovers are over by then.  The manual promises 3 s, which leaves time
+#: for a busy process to wake up.
+WAIT_S = 2.8
+
 #: The default visibility timeout with Redis.  RabbitMQ delivers a message again after half of this time.
 VISIBILITY_TIMEOUT_S = 3600.0
 #: The default of a queue in Amazon SQS that kombu has not created.
@@ -128,6 +132,14 @@ class Settings:
     def has_own_timeout(self) -> bool:
         """Whether the URL has the option `timeout`."""
         return re.search(r"[?&]timeout=", self.url) is not None
+
+    @property
+    def wait_s(self) -> float:
+        """How long to wait for the cluster where work can go on without its answer."""
+        url = self.cluster
+        if self.has_own_timeout or url.embedded:  # an embedded node is started by the first call
+            return url.timeout_ms / 1000
+        return WAIT_S
 
     @cached_property
     def cluster(self) -> ClientUrl:

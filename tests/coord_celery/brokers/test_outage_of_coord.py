@@ -8,17 +8,19 @@ from unittest.mock import Mock
 
 import pytest
 from celery import group
-from coord_celery import connections, singleton_workflow
+from coord_celery import connections, singleton_task, singleton_workflow
 from coord_celery.adapter import delayed_messages
 from coord_celery.messages import ATTEMPT_HEADER, OUTAGE_HEADER
 from coord_celery.pool import contact
 from coord_celery.pool.contact import Contact
 from coord_celery.reports.queue_lengths import QueueLengths
 from coord_celery.running import admission
+from coord_celery.settings import Settings
 from coord_celery.worker.delayed_calls import DelayedCalls
 from kombu import Queue
 
 from coord_core import errors
+from tests.coord_celery.queued import run_next
 from tests.support.tiers import more, slow
 from tests.support.waiting import TIMEOUT_S, until
 
@@ -64,6 +66,38 @@ def test_plain_task_runs_beside_requeued_calls_and_they_run_after_the_outage(sta
     nodes.signal_nodes(signal.SIGCONT)
     until(lambda: worker.log.read_text().count("succeeded") == 91, "all calls have run")
     assert len(shop.runs()) == 60
+
+
+@pytest.mark.parametrize("pool", [more("prefork"), slow("threads"), slow("gevent")])
+def test_worker_that_shuts_down_in_an_outage_gives_its_messages_back_without_waiting(start_dev, make_shop, redis_client, pool):
+    """Docker kills a worker after 10 s, and Redis would then keep its plain tasks for an hour."""
+    nodes = start_dev("--nodes", "1")
+    shop = make_shop(cluster=nodes, url=f"{nodes.url}?timeout=3600s")
+    worker = shop.start_worker("-c", "1", "-P", pool)
+    later = shop.task("follow").apply_async(("plain",), countdown=3600)
+    until(lambda: later.id in worker.log.read_text(), "the worker has the task")
+    nodes.signal_nodes(signal.SIGKILL)
+    until(lambda: "is suspended" in worker.log.read_text(), "the worker knows of the outage")
+    worker.process.terminate()
+    until(lambda: redis_client.llen(shop.app.conf.task_default_queue) == 1, "the task is back")
+    worker.process.wait(TIMEOUT_S)
+    shop.workers.clear()  # no cluster is left that could end its session
+
+
+def test_run_that_ends_in_an_outage_frees_its_process_and_releases_its_lock_later(app, cluster, monkeypatch):
+    @singleton_task(app, name="sync", shared=False)
+    def sync():
+        monkeypatch.setattr(Settings, "wait_s", 0.01)
+        cluster.signal_nodes(signal.SIGSTOP)
+
+    app.conf.coord_url = f"{app.conf.coord_url.partition('?')[0]}?timeout=3600s"
+    sync.delay()
+    try:
+        run_next(sync)
+    finally:
+        cluster.signal_nodes(signal.SIGCONT)
+    monkeypatch.setattr(Settings, "wait_s", 3600)
+    until(lambda: sync.coord_status() is None, "the lock is released")
 
 
 def test_wait_counts_from_the_start_of_the_outage(monkeypatch):

@@ -39,8 +39,8 @@ def dead_url(request):
 def down(app, dead_url, monkeypatch):
     """Take the app's cluster away.  Return a function after which a call that waits for it would wait for an hour."""
     app.conf.coord_url = dead_url
-    monkeypatch.setattr(outage, "WAIT_S", 0.02)
-    yield lambda: monkeypatch.setattr(outage, "WAIT_S", HOUR)
+    monkeypatch.setattr("coord_celery.settings.WAIT_S", 0.02)
+    yield lambda: monkeypatch.setattr("coord_celery.settings.WAIT_S", HOUR)
     app.coord_link.client().close(0)
 
 
@@ -92,9 +92,9 @@ def test_outage_is_logged_once_with_its_reason(declare, down, caplog):
 
 @pytest.mark.parametrize(("query", "expected"), [("", 3), ("?ttl=20s", 3), ("?ttl=20s&timeout=10s", 10)])
 def test_timeout_of_the_url_replaces_the_default(app, monkeypatch, query, expected):
-    monkeypatch.setattr(outage, "WAIT_S", 3)
+    monkeypatch.setattr("coord_celery.settings.WAIT_S", 3)
     app.conf.coord_url = f"coord://127.0.0.1:1/shop{query}"
-    assert outage._wait_s(app.coord_link.connection()) == expected
+    assert app.coord_link.settings.wait_s == expected
 
 
 def start_outage(link):
@@ -147,15 +147,15 @@ def test_frozen_cluster_loses_no_call_and_blocks_no_key(app, declare, ran, start
     dev = start_dev("--nodes", "1")
     app.conf.coord_url = f"{dev.url}?ttl={HOUR}s"
     sync = declare()
-    monkeypatch.setattr(outage, "WAIT_S", 60)
+    monkeypatch.setattr("coord_celery.settings.WAIT_S", 60)
     app.coord_link.client().wait_connected(60)
-    monkeypatch.setattr(outage, "WAIT_S", 0.5)
+    monkeypatch.setattr("coord_celery.settings.WAIT_S", 0.5)
     dev.signal_nodes(signal.SIGSTOP)
     try:
         results = [sync.delay(7, str(number)) for number in range(20)]
     finally:
         dev.signal_nodes(signal.SIGCONT)
-    monkeypatch.setattr(outage, "WAIT_S", 60)
+    monkeypatch.setattr("coord_celery.settings.WAIT_S", 60)
     until(lambda: app.coord_link.connection() not in outage._outages, "the outage is over")
     for _ in results:
         run_next(sync)
@@ -170,8 +170,7 @@ if sys.argv[2] == "gevent":
     from gevent import monkey
     monkey.patch_all()
 from celery import Celery
-from coord_celery import init_app, singleton_task
-from coord_celery.publishing import outage
+from coord_celery import init_app, settings, singleton_task
 
 app = init_app(Celery("app", broker="memory://"))
 app.conf.coord_url = sys.argv[1]
@@ -180,7 +179,7 @@ app.conf.coord_url = sys.argv[1]
 def sync(account): ...
 
 def call_twice():
-    for outage.WAIT_S in (0.1, 3600):
+    for settings.WAIT_S in (0.1, 3600):
         sync.delay(7)
     print("sent", flush=True)
 

@@ -6,10 +6,13 @@ from unittest.mock import Mock
 
 import pytest
 from celery.contrib.testing.mocks import TaskMessage
+from celery.exceptions import WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker.state import task_ready
 from coord_celery import callbacks
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END, _accepted, acknowledge_soon, start
+from coord_celery.messages import TICKET
+from coord_celery.pool.arrival_order import ArrivalOrder
 from kombu.asynchronous import Hub
 
 from tests.coord_celery.conftest import on_both_brokers
@@ -106,6 +109,17 @@ def test_message_is_acknowledged_even_if_its_result_arrives_first():
     start(name)
     assert answers == [True]
     assert not _accepted
+
+
+def test_later_calls_do_not_wait_for_one_whose_process_was_killed_before_it_had_its_lock(monkeypatch):
+    task = make_app({}).tasks["tests.coord_celery.shop.in_turn"]
+    callbacks.prepare(task, defers_ack=True)
+    monkeypatch.setattr(ArrivalOrder, "of_worker", order := Mock())
+    request = symbol_by_name(task.Request)(TaskMessage(task.name, args=("k",)), app=task.app, task=task)
+    request.request_dict[TICKET] = 7
+    monkeypatch.setattr(request, "_reason_to_requeue", lambda *_: "it was killed")
+    request.on_failure(SimpleNamespace(exception=WorkerLostError()))
+    order.finish.assert_called_once_with(7)
 
 
 def test_error_after_the_acknowledgement_does_not_fail_a_task_in_a_greenlet():

@@ -114,6 +114,8 @@ class Duties:
     pool_processes: PoolProcesses | None = None
     #: Is called with the request.  Returns True if Celery must store no error for it, which would replace the task's result.
     keeps_result: Callable[[Any], bool] | None = None
+    #: Is called with the fields of a request that has ended without success, perhaps because its pool process was killed.
+    failed: Callable[[dict[str, Any]], None] | None = None
     #: Is called with each new request.  Returns the event recorder's view of it; None if its events are not recorded.
     record: Callable[[Any], Recording | None] | None = None
     #: Is called with the task's name and the fields of each new request.  Returns the observer's view of it.
@@ -246,6 +248,8 @@ class CoordRequest:
     def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
         """Acknowledge, because the pool process may be dead.  After a cold shutdown the message goes back to the broker instead."""
         _accepted.pop(self.request_dict.get(DELIVERY, ""), None)
+        if self.coord_duties.failed is not None:
+            self.coord_duties.failed(self.request_dict)
         self._details = attached_to(exc_info)
         stop = self._stop_behind(exc_info)
         if stop is not None and stop_in(exc_info) is None:

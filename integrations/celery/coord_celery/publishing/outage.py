@@ -1,7 +1,7 @@
 """Limits how long a call waits for the cluster, and remembers an outage, so that further calls do not wait at all.
 
     with limited_wait(link):
-        ...  # all requests together wait for at most `WAIT_S`.  Time in the broker or the result backend does not count
+        ...  # all requests together wait for at most `Settings.wait_s`.  Time in the broker or the result backend does not count
 
 A request that fails for lack of an answer starts an *outage* of this process's connection.  Then all such requests raise
 `Unavailable` at once, and a background thread asks the cluster until it answers again.
@@ -24,9 +24,6 @@ from coord_core.system.greenlets import start_thread
 
 logger = logging.getLogger("coord.celery")
 
-#: How long one call waits for the cluster, in seconds, unless the URL has a `timeout`.  Most failovers are over by then.
-#: The manual promises 3 s, which leaves time for a busy process to wake up.
-WAIT_S = 2.8
 #: The background thread starts a request at most this often, in seconds.
 _PROBE_INTERVAL_S = 0.5
 #: An outage is forgotten if the thread's request is overdue by this many seconds, for example because the process was suspended.
@@ -57,7 +54,7 @@ def limited_wait(link: AppLink) -> Iterator[None]:
         return
 
     known_failure = _known_failure(connection)
-    limit = WaitLimit(url, _wait_s(connection), known_failure)
+    limit = WaitLimit(url, connection.settings.wait_s, known_failure)
     try:
         with limit:
             yield
@@ -66,16 +63,9 @@ def limited_wait(link: AppLink) -> Iterator[None]:
             _start_outage(link, connection, limit.failure)
 
 
-def _wait_s(connection: ProcessConnection) -> float:
-    settings = connection.settings
-    if settings.has_own_timeout or settings.cluster.embedded:  # an embedded node is started by the first call
-        return settings.cluster.timeout_ms / 1000
-    return WAIT_S
-
-
 def _known_failure(connection: ProcessConnection) -> errors.CoordError | None:
     outage = _outages.get(connection)
-    if outage is None or clock() > outage.failed_s + _wait_s(connection) + _OVERDUE_S:
+    if outage is None or clock() > outage.failed_s + connection.settings.wait_s + _OVERDUE_S:
         return None
     return outage.failure
 
@@ -112,7 +102,7 @@ def _probe_until_answer(link: AppLink, connection: ProcessConnection, outage: _O
 def _probe(connection: ProcessConnection) -> errors.CoordError | None:
     """Return the error if the cluster still does not answer.  A refusal, such as that of a token, is for the next caller."""
     try:
-        with WaitLimit(connection.settings.cluster, _wait_s(connection)):
+        with WaitLimit(connection.settings.cluster, connection.settings.wait_s):
             # A cluster with full disks still answers reads.  So try a write.  It changes nothing, because the value never exists.
             connection.client().value(OUTAGE_PATH).compare_and_set(1, b"")
     except errors.RequestError, OSError, RuntimeError:  # the last: a program that exits cannot start threads

@@ -40,7 +40,7 @@ class Reporter:
     def stop(self) -> None:
         """Store the last outcomes.  Call it before the session is closed."""
         self._stopping.set()
-        if self._thread.ident is not None:
+        if self._thread.ident is not None and not self._session.contact.is_lost:
             self._thread.join(STOP_S)
 
     def _detect_freezes(self) -> None:

@@ -332,8 +332,9 @@ def _send_release(
     record = None
     if message_id is not None:
         record = (run_record_path(run.task, message_id), remembered_s(run.task, message_id))
+    wait_s = run.task._coord_link.settings.wait_s  # in an outage, the process is needed for plain tasks, or has to exit
     try:
-        Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, served=served, wait=wait)
+        Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, served=served, wait=wait, wait_s=wait_s)
     except errors.OutcomeUnknown as error:
         logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, error)
     except errors.CoordError as error:

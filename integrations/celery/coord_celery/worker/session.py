@@ -72,13 +72,17 @@ class WorkerSession:
             self._stopper.start()
 
     def stop(self) -> None:
-        """Close the session, which releases all its locks at once."""
+        """Close the session, which releases all its locks at once.
+
+        In an outage, the close goes on in the background.  Celery gives the worker's unstarted messages back only after this, and
+        a supervisor may kill the worker soon.
+        """
         if self._stopper is not None:
             self._stopper.end()
         self._stopping = True
         self._changed.set()
         if self._thread.ident is not None:
-            self._thread.join()
+            self._thread.join(0 if self.contact.is_lost else self.settings.wait_s)
 
     def client(self) -> Client:
         with waiting_for_session(self.settings) as left_s:
