@@ -227,18 +227,16 @@ def kill(deployment, run):
 
 
 def check_lost_lock(deployment):
-    """Break the lock of one more run.  A pool process is killed; in other pools, the task continues."""
+    """Break the lock of one more run.  Each pool stops the task, and prefork kills its process."""
     shop = deployment.shop
-    result = shop.task("guarded").delay("k", gate := shop.gate())
+    result = shop.task("guarded").delay("k", shop.gate())
     run = shop.run_of(result.id)
     started = process_started(run.pid)
     shop.lock("guarded", 'name="k"').break_(run.token, "a test")
     if deployment.way.pool == "prefork":
         until(lambda: not is_running(run.pid, started), "the pool process is killed")
-    else:
-        until(lambda: "stop the work" in deployment.log(), "the worker knows it")
-        shop.open_gate(gate)
-        shop.run_of(result.id, ended=True)
+    until(lambda: result.state == "FAILURE", "the task is stopped")
+    assert "its lock was taken away" in str(result.result)
 
 
 @pytest.mark.parametrize("way", [pytest.param(way, marks=pytest.mark.more if way in MORE else pytest.mark.slow) for way in WAYS])
