@@ -244,8 +244,9 @@ class Jobs:
         if lost is not None:
             raise lost
         for grant, answer, turn in answers if wait else ():
+            await asyncio.wait([answer])  # a timeout must not cancel the answer
             try:
-                await asyncio.shield(answer)
+                answer.result()
             except RELEASE_ERRORS as error:
                 if (meaning := translate_release_error(error, grant.path, grant.token, turn)) is not error:
                     raise meaning from error

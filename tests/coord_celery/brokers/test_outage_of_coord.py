@@ -15,7 +15,6 @@ from coord_celery.pool import contact
 from coord_celery.pool.contact import Contact
 from coord_celery.reports.queue_lengths import QueueLengths
 from coord_celery.running import admission
-from coord_celery.settings import Settings
 from coord_celery.worker.delayed_calls import DelayedCalls
 from kombu import Queue
 
@@ -84,11 +83,13 @@ def test_worker_that_shuts_down_in_an_outage_gives_its_messages_back_without_wai
     shop.workers.clear()  # no cluster is left that could end its session
 
 
-def test_run_that_ends_in_an_outage_frees_its_process_and_releases_its_lock_later(app, cluster, monkeypatch):
-    @singleton_task(app, name="sync", shared=False)
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_run_that_ends_in_an_outage_frees_its_process_and_releases_its_lock_later(app, cluster, monkeypatch, acks_late):
+    @singleton_task(app, name="sync", shared=False, acks_late=acks_late)
     def sync():
-        monkeypatch.setattr(Settings, "wait_s", 0.01)
         cluster.signal_nodes(signal.SIGSTOP)
+        app.coord_link.contact().record(is_lost=True)
+        monkeypatch.setattr(contact, "clock_ns", lambda: 2**62)
 
     app.conf.coord_url = f"{app.conf.coord_url.partition('?')[0]}?timeout=3600s"
     sync.delay()
@@ -96,7 +97,6 @@ def test_run_that_ends_in_an_outage_frees_its_process_and_releases_its_lock_late
         run_next(sync)
     finally:
         cluster.signal_nodes(signal.SIGCONT)
-    monkeypatch.setattr(Settings, "wait_s", 3600)
     until(lambda: sync.coord_status() is None, "the lock is released")
 
 

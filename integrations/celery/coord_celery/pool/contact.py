@@ -30,6 +30,13 @@ class Contact:
         elif not self.is_lost:
             self._words[0] = clock_ns()
 
+    def left_s(self, outage_s_max: float) -> float:
+        """Return how long it takes until an outage has lasted this many seconds: the present one, or one that starts now."""
+        lost_at_ns = self._words[0]
+        if not lost_at_ns:
+            return outage_s_max
+        return max(0.0, outage_s_max - (clock_ns() - lost_at_ns) / 1e9)
+
     def wait(self, outage_s_max: float) -> None:
         """Return when the worker has contact.  Raises `Unavailable` once it has had none for this many seconds."""
         while lost_at_ns := self._words[0]:

@@ -46,6 +46,7 @@ from coord_celery.running.run_state import Run
 from coord_celery.task_message import TaskMessage, publish_again
 from coord_celery.waiting import parking
 from coord_core import errors
+from coord_core.client.for_plugins import WaitLimit
 from coord_core.client.jobs import Jobs, Part
 from coord_core.protocol.base import Moment
 
@@ -332,15 +333,20 @@ def _send_release(
     record = None
     if message_id is not None:
         record = (run_record_path(run.task, message_id), remembered_s(run.task, message_id))
-    wait_s = run.task._coord_link.settings.wait_s  # in an outage, the process is needed for plain tasks, or has to exit
     try:
-        Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, served=served, wait=wait, wait_s=wait_s)
+        Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, served=served, wait=wait, wait_s=_wait_s(run))
     except errors.OutcomeUnknown as error:
         logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, error)
     except errors.CoordError as error:
         if retaking.is_pending(run):
             return
         logger.error("the lock of %s (key %r) was lost before the task ended: %s", run.task.name, run.key, error)
+
+
+def _wait_s(run: Run) -> float:
+    """Return how long to wait for a request that the client keeps sending.  Plain tasks or a shutdown need the process."""
+    link = run.task._coord_link
+    return link.contact().left_s(link.settings.wait_s)
 
 
 def _place_in_limits(run: Run, part: Part) -> int:
@@ -392,7 +398,8 @@ def _prevent_copies(run: Run, message_id: str | None) -> None:
         if may_be_parked and not run.is_call:
             keys = turn_keys(run.headers) if has_waited else _keys_of_copies(run)
             for key in keys:
-                parking.unpark(run.task, key)
+                with suppress(errors.OutcomeUnknown), WaitLimit(run.task._coord_link.settings.cluster, _wait_s(run)):
+                    parking.unpark(run.task, key)
         if run.id_of_copies == run.task_id:  # a second beat may have published a copy, and reserved the key again
             withdraw_for_message(run.task._coord_link, reservation_path(run.task.name, run.key), run.task_id)
     except errors.CoordError as error:
