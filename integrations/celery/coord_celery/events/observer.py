@@ -24,6 +24,7 @@ from coord_celery.worker.membership import SECONDS_MAX
 from coord_celery.worker.stopped_tasks import STOPPED_BY_COORD
 
 _NO_DETAILS = Details()
+_HEADERS_OF_BEATS = (ENTRY_HEADER, *BEAT_HEADERS)
 
 
 class Observer:
@@ -51,6 +52,9 @@ class Observer:
         return text_of(text if text.startswith(kind) else f"{kind}: {safe_str(error)}")  # type: ignore[no-untyped-call]
 
     def count(self, name: str, headers: Mapping[str, Any], run: Run) -> None:
+        if run.outcome is Outcome.SUCCEEDED and headers.keys().isdisjoint(_HEADERS_OF_BEATS):
+            self._batch.add_success(name, run)
+            return
         runs = Runs.of_kind(run)
         is_of_own_beat = bool(headers.get(ENTRY_HEADER))
         is_of_other_beat = not is_of_own_beat and not BEAT_HEADERS.isdisjoint(headers)

@@ -10,6 +10,7 @@ import time
 import zlib
 from collections.abc import Callable, Collection
 from enum import StrEnum
+from functools import lru_cache
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -153,6 +154,14 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
             task=new.task or self.task,
         )
 
+    def add_success(self, run: Run) -> None:
+        """Like `merged` with one more success after a success, but in place, which takes a fraction of the time."""
+        self.success = run
+        self.longest = round(max(self.longest * _DECAY, run.took), 3)
+        self.counts[Outcome.SUCCEEDED] += 1
+        self.recent = f"{self.recent}s"[-RECENT_MAX:]
+        self.ends = f"{self.ends}s"[-RECENT_MAX:]
+
     def _recent_with(self, new: Runs) -> tuple[str, float]:
         """Return the merged `recent` and `failing_since`.  Successes that are stored late do not interrupt later failures."""
         if time_of(new.success) >= self.failing_since:
@@ -214,6 +223,12 @@ def shard_path(key: str) -> str:
     return SHARD_PATHS[zlib.crc32(key.encode()) % SHARDS]
 
 
+@lru_cache(maxsize=BATCH_ROWS_MAX)
+def _place_of_kind(task: str) -> tuple[str, str]:
+    key = kind_key(task)
+    return key, shard_path(key)
+
+
 def text_of(value: object) -> str:
     """Return a short text that JSON can hold."""
     return str(value)[:TEXT_MAX].encode(errors="replace").decode()
@@ -253,6 +268,16 @@ class Batch:
                 rows[key] = runs
             if is_periodic or runs.failure:
                 self._urgent.add(path)
+
+    def add_success(self, task: str, run: Run) -> None:
+        """Add the usual outcome: a success that no beat has called for.  A worker's event loop does that for nearly each task."""
+        key, path = _place_of_kind(task)
+        with self._lock:
+            runs = self._rows[path].get(key)
+            if runs is not None and runs.ends.endswith("s"):
+                runs.add_success(run)
+            else:
+                self.add(key, Runs.of_kind(run))
 
     def __bool__(self) -> bool:
         return any(self._rows.values())
