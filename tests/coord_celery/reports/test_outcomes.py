@@ -23,6 +23,19 @@ runs = st.tuples(st.sampled_from("abc"), st.sampled_from(["succeeded", "failed",
 steps = st.tuples(st.integers(0, 2), runs | st.sampled_from([None, "conflict", "outage"]))
 
 
+@given(st.lists(st.tuples(st.sampled_from(["succeeded", "succeeded", "failed", "retried"]), st.integers(0, 9)), max_size=60))
+def test_success_that_is_added_in_place_counts_like_a_merged_one(story):
+    quick, merging = Batch(), Batch()
+    for at, (outcome, took) in enumerate(story, start=1):
+        run = Run(outcome, at, took=took)
+        merging.add(kind_key("a"), Runs.of_kind(run))
+        if outcome == "succeeded":
+            quick.add_success("a", run)
+        else:
+            quick.add(kind_key("a"), Runs.of_kind(run))
+    assert quick._rows == merging._rows
+
+
 @given(st.lists(steps, max_size=40))
 def test_no_outcome_is_lost_or_counted_twice(story):
     values, batches, added = Values(), [Batch() for _ in range(3)], []
