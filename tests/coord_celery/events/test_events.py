@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from celery import states
@@ -296,7 +297,7 @@ def test_every_one_of_many_events_is_processed_or_counted_as_dropped(make_record
     victim.wait()
     shop.end_sessions(victim)
     killed_at = len(processed_events(shop, "billing"))
-    recorder.stop(timeout=600)
+    recorder.stop(timeout=600, hand_over=Mock(side_effect=OSError))
 
     recorded_ids = events(shop)
     lost = sum(event["lost"] for event in recorded_ids if event["type"] == GAP)
