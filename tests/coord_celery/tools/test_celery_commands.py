@@ -67,7 +67,8 @@ def keys_of(value, path=""):
 
 
 def without_own(keys):
-    return {key for key in keys if not re.search(r"(^|/)(coord_|Coord)", key)}
+    """Leave out the plugin's settings and bootsteps, and the timeouts that it gives connections to Redis."""
+    return {key for key in keys if not re.search(r"(^|/)(coord_|Coord)|/transport_options/socket_(connect_)?timeout$", key)}
 
 
 def ask(depot, command, timeout_s=TIMEOUT_S):
@@ -125,7 +126,7 @@ def wait_until_settled(depot, added):
     def has_its_size():
         stats = inspect.stats()[depot.hostname]
         pool = stats.get("pool", {})
-        if "autoscaler" in stats or "processes" not in pool:
+        if "autoscaler" in stats or "prefork" not in pool.get("implementation", ""):
             return True
         return len(pool["processes"]) == pool["max-concurrency"] + added
 
