@@ -39,7 +39,7 @@ class Contact:
 
     def wait(self, outage_s_max: float) -> None:
         """Return when the worker has contact.  Raises `Unavailable` once it has had none for this many seconds."""
-        while lost_at_ns := self._words[0]:
-            if clock_ns() - lost_at_ns >= outage_s_max * 1e9:
+        while self.is_lost:
+            if not self.left_s(outage_s_max):
                 raise errors.Unavailable("the worker has no session with coord, or gets no answer; its log says why")
             time.sleep(_POLL_S)
