@@ -94,7 +94,7 @@ def dispatch(app):
     with lot.consume() as pieces, app.producer_pool.acquire() as producer:
         piece = next(pieces)
         message = decode_message(piece.message)
-        message.with_turn(expired=piece.expired).publish(app, producer)
+        message.with_turn(expired=piece.expired).as_dispatched().publish(app, producer)
         pieces.worked_off()
     return message
 

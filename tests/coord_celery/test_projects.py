@@ -17,6 +17,7 @@ from coord_celery.paths import reservation_path
 from coord_celery.project import Project
 from coord_celery.waiting.parking import parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
+from coord_celery.waiting.sender import Sender
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 
 import coord_core
@@ -142,13 +143,13 @@ def dispatch():
 
 def test_task_that_has_waited_goes_to_the_broker_of_its_own_project(declare, dispatch, monkeypatch):
     """Apps of the same name have the same parking lot, and one of their workers sends all tasks from it."""
-    sent, publish = [], TaskDispatcher._publish
+    sent, publish = [], Sender.send
 
     def record_call(self, message, **options):
         sent.append((self._app, message.headers["id"]))
         publish(self, message, **options)
 
-    monkeypatch.setattr(TaskDispatcher, "_publish", record_call)
+    monkeypatch.setattr(Sender, "send", record_call)
     monkeypatch.setattr("coord_celery.waiting.task_dispatcher.TAKEOVER_S", 60)
     first, second = declare("app", "memory://h/1"), declare("app", "memory://h/2")
     ids = [task.delay().id for task in (first, second)]

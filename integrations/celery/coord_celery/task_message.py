@@ -289,15 +289,16 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
             raise ValueError("its body cannot be unpacked")
         return json.loads(body)
 
-    def with_turn(self, *, expired: bool, priority: int | None = None) -> TaskMessage:
-        """Return a message that was parked, and whose turn it is.
-
-        `expired`: it has waited for `wait_timeout`.  `priority`: the one that the broker sees, instead of the published one.
-        """
+    def with_turn(self, *, expired: bool) -> TaskMessage:
+        """Return a message that was parked, and whose turn it is.  `expired`: it has waited for `wait_timeout`."""
         parked_header = ParkedHeader.from_headers(self.headers)
         assert parked_header is not None, "checked by `decode_message`"
         headers = {**self.headers, PARKED_HEADER: replace(parked_header, expired=expired).header()}
+        return TaskMessage(self.body, headers, self.options)
 
+    def as_dispatched(self, *, priority: int | None = None) -> TaskMessage:
+        """Return a message from the cluster as the broker gets it.  `priority`: replaces the published one for the broker."""
+        headers = dict(self.headers)
         changed: dict[str, Any] = {}
         published_priority = self.options.get("priority") or 0
         if priority is not None and priority != published_priority:

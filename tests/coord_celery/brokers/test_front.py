@@ -9,6 +9,7 @@ from celery import Celery
 from coord_celery import init_app, singleton_task
 from coord_celery.messages import PARKED_HEADER
 from coord_celery.task_message import TaskMessage, top_priority
+from coord_celery.waiting.sender import Sender
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 from kombu import Queue
 
@@ -20,13 +21,13 @@ from tests.support.waiting import until
 
 @pytest.fixture
 def sender(redis_socket):
-    """Return a function that makes an app on Redis and a dispatcher, whose messages are only an id."""
-    dispatchers = []
+    """Return a function that makes an app on Redis and a sender, whose messages are only an id."""
+    senders = []
 
     def make(**options):
         app, queue = Celery(broker=f"redis+socket://{redis_socket}", set_as_current=False), uuid.uuid4().hex
         app.conf.update(broker_transport_options=options, task_default_queue=queue)
-        dispatchers.append(TaskDispatcher(app, None))
+        senders.append(Sender(app))
 
         def message(id, priority=None):
             place = {"exchange": "", "routing_key": queue, "content_type": "application/json", "priority": priority}
@@ -37,7 +38,7 @@ def sender(redis_socket):
                 message(id, priority).publish(app, producer)
 
         def turn(id, priority=None, expired=False):
-            dispatchers[-1]._publish(message(id, priority), expired=expired)
+            senders[-1].send(message(id, priority), goes_first=not expired)
 
         def take_all():
             with app.connection_for_read() as connection:
@@ -47,8 +48,8 @@ def sender(redis_socket):
         return SimpleNamespace(call=call, turn=turn, take=take_all)
 
     yield make
-    for dispatcher in dispatchers:
-        dispatcher._reset_connection()
+    for each in senders:
+        each.close()
 
 
 @pytest.mark.parametrize("options", [{}, {"global_keyprefix": "shop:"}, {"priority_steps": list(range(10)), "sep": ":"}])

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import uuid
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from celery.app.task import Context
@@ -16,7 +15,7 @@ from coord_celery.task_message import TaskMessage, receive
 from coord_celery.waiting import lost_turns
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, parking_path
-from coord_celery.waiting.task_dispatcher import TaskDispatcher
+from coord_celery.waiting.sender import QueueDown, Sender
 
 from coord_core.server.ports import reserve
 from tests.coord_celery.conftest import assert_no_overlap, close_shop, open_shop
@@ -176,13 +175,12 @@ def test_lost_turn_is_noticed_without_remote_control(make_shop, monkeypatch):
 
 
 @pytest.mark.parametrize("fault", ["too large", "unknown queue", "deleted queue"])
-def test_message_that_sqs_can_never_take_is_refused_at_once(make_shop, sqs, monkeypatch, fault):
-    monkeypatch.setattr("coord_celery.waiting.task_dispatcher.REJECTED_S", 3600)
+def test_only_a_message_that_sqs_can_never_take_is_refused(make_shop, sqs, fault):
     shop = make_shop()
     if fault == "deleted queue":
         sqs.delete_queue(QueueUrl=shop.queue_url)
     place = {"exchange": "", "routing_key": "unknown" if fault == "unknown queue" else shop.app.conf.task_default_queue}
     body = bytes(2_000_000 if fault == "too large" else 1)
     message = TaskMessage(body, {PARKED_HEADER: "n ok k"}, place | {"content_type": "application/data"})
-    with pytest.raises(TaskRefused):
-        TaskDispatcher(shop.app, None)._send(SimpleNamespace(id="x", expired=False), message)
+    with pytest.raises(TaskRefused if fault == "too large" else QueueDown):
+        Sender(shop.app).send(message, goes_first=True)

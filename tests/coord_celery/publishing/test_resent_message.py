@@ -127,7 +127,7 @@ def test_message_is_unchanged_after_waiting_in_the_cluster(app, options):
     published, request = take(app)
     place = Location("/waiting", "/lock", "task")
     parked = encode_message(TaskMessage.of_run(request, {PARKED_HEADER: "n1 ok /lock"}), Keyring(), place)
-    publish_again(app, decode_message(parked).with_turn(expired=False))
+    publish_again(app, decode_message(parked).with_turn(expired=False).as_dispatched())
     called, request = take(app)
     # The message has no broker expiry now: only a worker may drop it, because that lets the next waiting task run.  If it is
     # resent, it gets the expiry again.

@@ -1,20 +1,21 @@
 """What happens to a turn if the broker reports an error, if its task is a plain task now, and with access control."""
 
-from types import SimpleNamespace
+from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 import redis
-from amqp.exceptions import AccessRefused, MessageNacked, NotFound
+from amqp.exceptions import AccessRefused, MessageNacked, NotFound, PreconditionFailed
 from celery import Celery
 from coord_celery import callbacks
 from coord_celery.messages import PARKED_HEADER
-from coord_celery.waiting import lost_turns, task_dispatcher
+from coord_celery.task_message import TaskMessage
+from coord_celery.waiting import lost_turns
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, parking_path
-from coord_celery.waiting.task_dispatcher import REJECTED_S, TaskDispatcher
+from coord_celery.waiting.sender import BrokerDown, QueueDown, Sender
 from coord_celery.workflows import pending
 
-from coord_core import Piece
 from tests.coord_celery.queued import dispatch, lock_of, parked, run_next, take, tracer_of, worker_request
 from tests.support.access_cluster import Cluster
 from tests.support.waiting import until
@@ -28,48 +29,19 @@ def aws_error(code, status):
 
 
 OUTAGES = [redis.ConnectionError(), TimeoutError(), redis.exceptions.ReadOnlyError(), aws_error("ServiceUnavailable", 503)]
-UNKNOWN = [RuntimeError(), MessageNacked(), AccessRefused(), redis.exceptions.NoPermissionError()]
-UNKNOWN += [aws_error("RequestThrottled", 400), aws_error("ExpiredToken", 403), aws_error("AccessDenied", 403)]
-PERMANENT = [NotFound(), KeyError(), ValueError(), redis.ResponseError("WRONGTYPE key"), aws_error("InvalidParameterValue", 400)]
+OF_QUEUE = [RuntimeError(), MessageNacked(), AccessRefused(), NotFound(), redis.exceptions.NoPermissionError()]
+OF_QUEUE += [redis.ResponseError("WRONGTYPE key"), aws_error("QueueDoesNotExist", 400), aws_error("AccessDenied", 403)]
+OF_QUEUE += [aws_error("RequestThrottled", 400), aws_error("ExpiredToken", 403)]
+PERMANENT = [PreconditionFailed(), KeyError(), ValueError(), aws_error("InvalidParameterValue", 400)]
+VERDICTS = {BrokerDown: OUTAGES, QueueDown: OF_QUEUE, TaskRefused: PERMANENT}
 
 
-@pytest.mark.parametrize("error", OUTAGES + UNKNOWN + PERMANENT, ids=repr)
-@pytest.mark.parametrize("lasts_s", [REJECTED_S / 2, REJECTED_S * 3])
-def test_error_of_the_broker_is_retried_unless_it_is_permanent_or_blocks_the_others(redis_socket, monkeypatch, error, lasts_s):
-    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
-    monkeypatch.setattr(task_dispatcher, "time", clock)
-    monkeypatch.setattr(task_dispatcher, "PAUSE_S", 0)
-
-    def publish(*_, **__):
-        clock.now_s += REJECTED_S / 4
-        if clock.now_s <= lasts_s:
-            raise error
-
-    monkeypatch.setattr(TaskDispatcher, "_publish", publish)
-    dispatcher = TaskDispatcher(Celery(broker=f"redis+socket://{redis_socket}", set_as_current=False), None)
-    alone = task_dispatcher._Term(SimpleNamespace(waiters=lambda _: [], is_held_locally=lambda: True), pieces=None)
-    try:
-        dispatcher._retry(lambda: dispatcher._send(Piece(0, "k", "x", b"", False, clock.now_s, 0), None), alone)
-    except TaskRefused:
-        assert clock.now_s == REJECTED_S / 4 + (0 if error in PERMANENT else REJECTED_S)
-        assert error in PERMANENT or (error in UNKNOWN and lasts_s > REJECTED_S)
-    else:
-        assert error in OUTAGES or (error in UNKNOWN and lasts_s < REJECTED_S)
-    finally:
-        dispatcher._reset_connection()
-
-
-def test_only_the_first_of_the_tasks_that_rabbitmq_denies_holds_up_the_others(monkeypatch):
-    dispatcher = TaskDispatcher(Celery(broker="amqp://never-opened.invalid", set_as_current=False), None)
-
-    def is_refused(task_id, *, at_s):
-        monkeypatch.setattr(task_dispatcher, "time", SimpleNamespace(monotonic=lambda: at_s))
-        return dispatcher._is_undeliverable(Piece(0, "k", task_id, b"", False, 0, 0), AccessRefused())
-
-    assert not is_refused("a", at_s=0)
-    assert is_refused("a", at_s=REJECTED_S)
-    assert is_refused("b", at_s=REJECTED_S + 1)
-    assert not is_refused("c", at_s=3 * REJECTED_S)
+@pytest.mark.parametrize(("error", "verdict"), [(error, kind) for kind in VERDICTS for error in VERDICTS[kind]], ids=repr)
+def test_sender_tells_whether_the_broker_the_queue_or_the_message_is_at_fault(redis_socket, monkeypatch, error, verdict):
+    monkeypatch.setattr(TaskMessage, "publish", Mock(side_effect=error))
+    app = Celery(broker=f"redis+socket://{redis_socket}", set_as_current=False)
+    with closing(Sender(app)) as sender, pytest.raises(verdict):
+        sender.send(TaskMessage(b"", {}, {}), goes_first=False)
 
 
 @pytest.mark.parametrize("traced", [False, True])

@@ -7,11 +7,11 @@ from typing import Any
 from amqp.exceptions import AccessRefused, IrrecoverableChannelError, NotFound
 from kombu.exceptions import OperationalError
 
-#: Names of exception classes, and error codes of RabbitMQ (312: the message reaches no queue), Redis and Amazon SQS.
-_PERMANENT = {
-    *("DataError", "EncodeError", "FrameSyntaxError", "ParamValidationError", "UndefinedQueueException", "312", "WRONGTYPE"),
-    *("QueueDoesNotExist", "AWS.SimpleQueueService.NonExistentQueue", "InvalidMessageContents", "InvalidParameterValue"),
-}
+#: Names of exception classes, and error codes of Amazon SQS.
+_PERMANENT = {"DataError", "EncodeError", "FrameSyntaxError", "ParamValidationError"}
+_PERMANENT |= {"InvalidMessageContents", "InvalidParameterValue"}
+#: The same for a missing queue, with the codes of RabbitMQ (312: the message reaches no queue) and Redis.
+_NO_QUEUE = {"312", "WRONGTYPE", "UndefinedQueueException", "QueueDoesNotExist", "AWS.SimpleQueueService.NonExistentQueue"}
 #: What releases of Redis say if a script uses a command or a key that its user may not use.
 _DENIED_IN_SCRIPT = ("user executing the script", "ACL failure in script")
 
@@ -34,21 +34,29 @@ def is_queue_down(error: BaseException) -> bool:
 
 
 def is_permanent(error: Exception) -> bool:
-    """Return whether the message can never be sent: its queue is missing, it is too large, or it cannot be encoded."""
-    if is_denied(error):
+    """Return whether the message can never be sent: it is too large, or it cannot be encoded."""
+    if _is_about_queue(error):
         return False
-    codes = (type(error).__name__, getattr(error, "reply_code", ""), str(error).partition(" ")[0], _aws(error, "Error", "Code"))
     # Kombu counts KeyError among the connection errors of Redis, but only because its consumers can raise it.
     is_invalid = isinstance(error, KeyError | TypeError | ValueError | struct.error) and not isinstance(error, OSError)
-    return is_invalid or isinstance(error, IrrecoverableChannelError) or not _PERMANENT.isdisjoint(map(str, codes))
+    return is_invalid or isinstance(error, IrrecoverableChannelError) or not _PERMANENT.isdisjoint(_codes_of(error))
 
 
 def is_outage(error: Exception, connection: Any) -> bool:
     """Return whether the broker accepts no message at the moment, if the error is not permanent."""
-    if is_denied(error):
+    if _is_about_queue(error):
         return False
     known = (OperationalError, *connection.connection_errors, *connection.channel_errors)
     return isinstance(error, known) or (_aws(error, "ResponseMetadata", "HTTPStatusCode") or 0) >= 500
+
+
+def _is_about_queue(error: Exception) -> bool:
+    return is_denied(error) or isinstance(error, NotFound) or not _NO_QUEUE.isdisjoint(_codes_of(error))
+
+
+def _codes_of(error: Exception) -> set[str]:
+    codes = (type(error).__name__, getattr(error, "reply_code", ""), str(error).partition(" ")[0], _aws(error, "Error", "Code"))
+    return set(map(str, codes))
 
 
 def _aws(error: BaseException, part: str, name: str) -> Any:

@@ -145,7 +145,7 @@ class RefusedTasks:
             raise TaskRefused(task.why)
         producer = connections.producer_for(self._app)
         with connections.opened(producer.connection):
-            task.message.with_turn(expired=False).publish(self._app, producer)
+            task.message.with_turn(expired=False).as_dispatched().publish(self._app, producer)
         self.drop(task)
 
     def drop(self, task: RefusedTask) -> None:

@@ -21,23 +21,19 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from celery import Celery
-from kombu.messaging import Producer
 
 from coord_celery import connections
-from coord_celery.adapter.broker_errors import is_denied, is_outage, is_permanent
-from coord_celery.adapter.rabbitmq_alarms import AlarmWait
-from coord_celery.adapter.redis_sentinel import MasterCheck
-from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
 from coord_celery.messages import PROJECT_HEADER
 from coord_celery.paths import app_path
 from coord_celery.project import Project
 from coord_celery.reports.queues import QueueWatch
 from coord_celery.signing import Keyring, KeysUnusable
-from coord_celery.task_message import CONFIRM_S, TaskMessage, top_priority
+from coord_celery.task_message import CONFIRM_S, TaskMessage
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
+from coord_celery.waiting.sender import BrokerDown, QueueDown, Sender
 from coord_celery.worker.deploys import DeployWatch
 from coord_celery.worker.session import WorkerSession
 from coord_core import Client, DistributedLock, Piece, Subscription, errors
@@ -102,10 +98,6 @@ class TaskDispatcher:
     def __init__(self, app: Celery, session: WorkerSession) -> None:
         self._app = app
         self._session = session
-        self._front = FrontWriter()
-        self._master_check = MasterCheck()
-        #: The dispatcher has its own broker connection, because the worker's belongs to the event loop.
-        self._producer = self._new_producer()
         self._log = ThrottledLog()
         #: When this dispatcher has last given way, and whether it has yet to stand by again.
         self._gave_way_s = -math.inf
@@ -113,12 +105,10 @@ class TaskDispatcher:
         #: The task that a working broker rejects, and since when.  This outlasts a term, because dispatchers take turns with it.
         self._rejected: Piece | None = None
         self._rejected_since_s = 0.0
-        #: When a task was last refused because RabbitMQ has denied it.
-        self._denied_s = -math.inf
         #: Other projects without a worker, and when that was noticed.
         self._absent: dict[Project, float] = {}
         self._stopping = threading.Event()
-        self._alarm_wait = AlarmWait("tasks whose turn has come", is_stopping=self._stopping.is_set)
+        self._sender = Sender(app, is_stopping=self._stopping.is_set)
         self._thread = threading.Thread(target=self._run, name="coord-dispatcher", daemon=True)
 
     def start(self) -> None:
@@ -143,7 +133,7 @@ class TaskDispatcher:
             except Exception:  # noqa: BLE001 - if this thread ended, tasks would wait for ever
                 self._log.exception("waiting tasks cannot be sent to the broker, trying again")
             self._stopping.wait(PAUSE_S)
-        connections.close(self._producer.connection)
+        self._sender.close()
 
     def _stand_by(self, client: Client) -> None:
         """Dispatch when the lock is granted.  Until then, send the tasks of this project that others put aside."""
@@ -302,86 +292,24 @@ class TaskDispatcher:
 
     def _send(self, piece: Piece, message: TaskMessage) -> None:
         """Try to send one task.  Raises `TaskRefused` and `_SendError`."""
-        connection = self._producer.connection
-        was_open = connection.connected
         try:
-            connections.connect(connection)
-            if not was_open:
-                self._alarm_wait.use(connection)
-            if connections.driver_of(connection) == "redis":
-                self._master_check.follow_master(self._producer.channel)
-        except Exception as error:
-            self._reset_connection()
+            # The task's turn keeps its locks and permits idle for up to `CLAIM_S`.  An expired task has no turn.
+            self._sender.send(message.with_turn(expired=piece.expired), goes_first=not piece.expired)
+        except BrokerDown as error:
             self._rejected = None
             raise _SendError(piece.id) from error
-
-        try:
-            self._publish(message, expired=piece.expired)
-        except Exception as error:
-            self._reset_connection()  # the broker may have closed the channel
-            if self._is_undeliverable(piece, error):
-                self._rejected = None
-                raise TaskRefused(f"the broker does not take it: {error!r}") from error
-            if not was_open:
-                raise _SendError(piece.id) from error
-            self._send(piece, message)  # a gateway may have dropped only this connection, while it was idle
+        except QueueDown as error:
+            if self._is_rejected_too_long(piece):
+                raise TaskRefused(f"the broker does not take it: {error}") from error
+            raise _SendError(piece.id) from error
         self._rejected = None
 
-    def _is_undeliverable(self, piece: Piece, error: Exception) -> bool:
-        """Record an error of a publish.  Return whether it is permanent, or a working broker has rejected the task for too long."""
-        if is_permanent(error):
-            return True
-        if is_outage(error, self._producer.connection):
-            self._rejected = None
-            return False
-
+    def _is_rejected_too_long(self, piece: Piece) -> bool:
         piece = replace(piece, waited=0)  # the only field that differs each time that it is handed out
         if piece != self._rejected:
             self._rejected = piece
             self._rejected_since_s = time.monotonic()
-        now_s = time.monotonic()
-        has_timed_out = now_s >= self._rejected_since_s + REJECTED_S
-
-        is_denied_by_rabbitmq = is_denied(error) and connections.driver_of(self._producer.connection) == "amqp"
-        if not is_denied_by_rabbitmq:
-            return has_timed_out
-
-        # After no worker had the permission for one task, refuse the next denied tasks at once.  Each would block all others again.
-        was_denied_recently = now_s < self._denied_s + REJECTED_S
-        if has_timed_out or was_denied_recently:
-            self._denied_s = now_s
-            return True
-        return False
-
-    def _publish(self, message: TaskMessage, *, expired: bool) -> None:
-        """Publish a task ahead of the other messages of its priority, if the broker supports that.
-
-        The task's turn keeps its locks and permits idle for up to `CLAIM_S`.  An expired task has no turn, so it does not go ahead.
-        """
-        self._front.is_wanted = not expired
-        priority = None if expired else self._raised_priority(message)
-        message.with_turn(expired=expired, priority=priority).publish(self._app, self._producer, mandatory=True)
-
-    def _raised_priority(self, message: TaskMessage) -> int | None:
-        """Return the next priority above the message's, up to the highest.  None unless the broker is RabbitMQ with priorities."""
-        if self._producer.connection.transport.driver_type != "amqp":
-            return None
-        highest = top_priority(self._app)
-        if not highest:
-            return highest
-        priority = int(message.options.get("priority") or 0)
-        return min(highest, priority + 1)
-
-    def _reset_connection(self) -> None:
-        """Replace a connection that may be broken."""
-        connections.abort(self._producer.connection)
-        self._producer = self._new_producer()
-
-    def _new_producer(self) -> Producer:
-        producer = connections.producer_for(self._app)
-        if connections.driver_of(producer.connection) == "redis":
-            write_messages_with(producer.connection, self._front)
-        return producer
+        return time.monotonic() >= self._rejected_since_s + REJECTED_S
 
 
 def _has_standby(project: Project, lock: DistributedLock) -> bool:
