@@ -14,10 +14,10 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
-from coord_celery.paths import app_path
-from coord_celery.reports.activity import Activity
-from coord_celery.reports.outcomes import Batch, Outcome, Run, Runs, kind_key
-from coord_celery.reports.reporter import TICK_S, Reporter
+from coord_celery.cluster.paths import app_path
+from coord_celery.watching.reports.activity import Activity
+from coord_celery.watching.reports.outcomes import Batch, Outcome, Run, Runs, kind_key
+from coord_celery.watching.reports.reporter import TICK_S, Reporter
 
 import coord_core
 from bench.cluster import COORD, Cluster

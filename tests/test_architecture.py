@@ -28,9 +28,9 @@ PACKAGES = [name for name in CONFIGURATION["session_options"]["root_packages"] i
 #: The contract that allows imports by wildcards, and imports that it must refuse.  A module called `new` does not exist yet.
 ALLOW_LIST = "The plugins and the console import only the listed modules of the core"
 NOT_ALLOWED = [
-    ("coord_celery.link", "coord_core.client.runtime.driver"),
-    ("coord_celery.link", "coord_core.client.new"),
-    ("coord_celery.link", "coord_core.cli.main"),
+    ("coord_celery.cluster.link", "coord_core.client.runtime.driver"),
+    ("coord_celery.cluster.link", "coord_core.client.new"),
+    ("coord_celery.cluster.link", "coord_core.cli.main"),
     ("coord_airflow.guard", "coord_core.client.session.session"),
     ("coord_airflow", "coord_core.new"),
     ("coord_tooz.driver", "coord_core.client.blocking.threads"),
@@ -65,6 +65,14 @@ def test_wildcards_do_not_allow_the_plugins_to_import_internal_modules():
         changed = deepcopy(graph)
         changed.add_import(importer=importer, imported=imported, line_number=1, line_contents=f"import {imported}")
         assert not contract.check(changed, verbose=False).kept, f"{importer} may import {imported}"
+
+
+def test_each_module_of_the_celery_plugin_is_on_a_layer():
+    """import-linter checks that only for the plugin's own children."""
+    (options,) = [each for each in CONFIGURATION["contracts_options"] if each.get("containers") == ["coord_celery"]]
+    layers = tuple(f"coord_celery.{name}." for layer in options["layers"] for name in re.findall(r"[\w.]+", layer))
+    modules = [module_name(path) for path in ROOT.glob("integrations/celery/**/*.py") if path.name != "__init__.py"]
+    assert [module for module in modules if not f"{module}.".startswith(layers)] == []
 
 
 def test_modules_form_no_cycle_at_run_time():

@@ -2,7 +2,7 @@
 
 import pytest
 from celery import Celery
-from coord_celery.settings import Settings
+from coord_celery.config.settings import Settings
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from starlette.requests import Request

@@ -8,7 +8,7 @@ import pytest
 import tooz
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
-from coord_celery.settings import Settings as CelerySettings
+from coord_celery.config.settings import Settings as CelerySettings
 from coord_tooz.driver import CoordDriver
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -10,7 +10,7 @@ from enum import Enum
 from pathlib import Path
 
 from celery import Celery
-from coord_celery.paths import task_ids_of
+from coord_celery.cluster.paths import task_ids_of
 from coord_celery.pool.shared_state import process_started
 from coord_celery.waiting.parking import parking_path
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 from celery import Celery
-from coord_celery.signing import Keyring, KeysUnusable
+from coord_celery.messages.signing import Keyring, KeysUnusable
 
 from coord_core.access.entries import hash_of
 from coord_core.cli.access_file import changing

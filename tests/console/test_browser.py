@@ -9,10 +9,10 @@ from importlib import resources
 from importlib.util import find_spec
 
 import pytest
-from coord_celery.reports.queues import LimitReport, QueueReport
+from coord_celery.watching.reports.queues import LimitReport, QueueReport
 
 import coord_core
-from tests.coord_celery.monitoring.stage import Stage, delivery
+from tests.coord_celery.watching.monitoring.stage import Stage, delivery
 from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev
 from tests.support.programs import missing
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from coord_celery.paths import app_path, lock_path
+from coord_celery.cluster.paths import app_path, lock_path
 
 import coord_core
 from coord_core.access import Role

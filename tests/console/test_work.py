@@ -7,7 +7,7 @@ import time
 
 import pytest
 from coord_celery.beat.rules import next_due_ms
-from coord_celery.paths import app_path, lock_path
+from coord_celery.cluster.paths import app_path, lock_path
 
 import coord_core
 from coord_core import OutgoingMessage

@@ -45,7 +45,7 @@ SHORT_TIMEOUTS = (
     "events.consumers.START_TIMEOUT_S",
     "events.consumers.STOP_TIMEOUT_S",
     "publishing.ended.RESPONSE_TIMEOUT_S",
-    "settings.WAIT_S",
+    "config.settings.WAIT_S",
     "running.direct_calls.SAME_TASK_WAIT_S",
     "waiting.parking.CLAIM_S",
     "waiting.task_dispatcher.STOP_S",

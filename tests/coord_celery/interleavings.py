@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from celery import Celery
-from coord_celery.cleanup import CleanupThread
+from coord_celery.cluster.cleanup import CleanupThread
 from coord_celery.running import finish
 
 from coord_core import DistributedLock, DistributedValue, ParkingLot

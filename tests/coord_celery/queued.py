@@ -12,8 +12,8 @@ from celery.worker.strategy import hybrid_to_proto2
 from coord_celery import callbacks
 from coord_celery.adapter.tracer import wrap_tracer
 from coord_celery.beat.due_times import milliseconds
-from coord_celery.messages import RECEIVED
-from coord_celery.task_message import receive
+from coord_celery.messages.headers import RECEIVED
+from coord_celery.messages.task_message import receive
 from coord_celery.waiting.parking import decode_message, parking_path
 
 from tests.support.waiting import until

@@ -17,14 +17,14 @@ from pathlib import Path
 from celery import Celery, current_task, signals
 from celery.exceptions import Reject
 from coord_celery import init_app, limited_task, singleton_task
-from coord_celery.messages import ATTEMPT_HEADER
-from coord_celery.task_message import TaskMessage
+from coord_celery.messages.headers import ATTEMPT_HEADER
+from coord_celery.messages.task_message import TaskMessage
 from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
 from tests.coord_celery.crowd import declare_crowd
 from tests.coord_celery.flow import declare_flow
-from tests.coord_celery.monitoring.tasks import declare_monitored
+from tests.coord_celery.watching.monitoring.tasks import declare_monitored
 from tests.support.waiting import until
 
 #: The fields of its request that a task reports.

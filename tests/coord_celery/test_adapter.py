@@ -1,4 +1,4 @@
-"""The border of `coord_celery.adapter`, and what it needs of Celery and kombu.  A new release can change that without notice.
+"""The border of the packages named `adapter`, and what they need of Celery and kombu.  A new release can change that.
 
 If a test fails here after an upgrade, find out what the release has changed, correct the adapter, and then `adapter/releases.py`.
 """
@@ -21,16 +21,17 @@ from celery.schedules import crontab
 from celery.utils.imports import symbol_by_name
 from celery.worker.request import Request
 from coord_celery import callbacks, init_app, singleton_task
-from coord_celery.adapter import redis_fetching, releases
+from coord_celery.adapter import releases
 from coord_celery.adapter.app import fields_as_given
 from coord_celery.adapter.pools import Pool, pool_of
 from coord_celery.adapter.request import CoordRequest
 from coord_celery.adapter.task import is_decorated
 from coord_celery.bootsteps import CoordStep
+from coord_celery.brokers.redis.adapter import fetching as redis_fetching
 
 PLUGIN = Path(__file__).parents[2] / "integrations/celery/coord_celery"
 TREES = {str(path.relative_to(PLUGIN)): ast.parse(path.read_text()) for path in PLUGIN.rglob("*.py")}
-ADAPTER = {name: tree for name, tree in TREES.items() if name.startswith("adapter/")}
+ADAPTER = {name: tree for name, tree in TREES.items() if "adapter" in Path(name).parts}
 OTHERS = {name: tree for name, tree in TREES.items() if name not in ADAPTER}
 
 LISTED = (*releases.OF_WORKERS, *releases.OF_WORKERS_WITH_REDIS, *releases.OF_BEATS_WITH_REDIS, *releases.OF_TESTS)

@@ -26,12 +26,12 @@ from celery.worker import WorkController
 from celery.worker.control import conf
 from celery.worker.request import Request
 from coord_celery import SingletonTask, init_app, limited_task, singleton_task
-from coord_celery.link import PoolChildConnection, ProducerConnection
+from coord_celery.cluster.link import PoolChildConnection, ProducerConnection
+from coord_celery.config.settings import SETTINGS, Settings
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
 from coord_celery.reservations.reservation import KeyTaken
 from coord_celery.running.results import result_of
 from coord_celery.running.run_state import Run
-from coord_celery.settings import SETTINGS, Settings
 from coord_celery.tasks.task import GuardedTask
 
 from tests.coord_celery.processes import with_our_path
@@ -87,7 +87,7 @@ def test_threads_start_after_the_worker_has_forked_its_pool_and_its_beat(app):
         "coord_celery.events.bootsteps:HandlersStep",
         "coord_celery.events.dispatcher:Dispatcher",
         "coord_celery.events.receiver:TopicReceiver",
-        "coord_celery.safe_redis:SafeRedisStep",
+        "coord_celery.brokers.redis.safe_fetching:SafeRedisStep",
     ],
 )
 def test_classes_that_are_referenced_by_name_stay_in_their_modules(text):
@@ -337,7 +337,7 @@ def test_invalid_setting_is_reported(app, values, message):
 
 @pytest.mark.parametrize("django", [False, True])
 def test_misspelt_setting_is_reported_once(app, caplog, monkeypatch, django):
-    monkeypatch.setattr("coord_celery.settings._logged_warnings", set())
+    monkeypatch.setattr("coord_celery.config.settings._logged_warnings", set())
     given = {"coord_url": URL, "coord_save_redis": True, "coord_region": "north", "broker_url": "memory://"}
     if django:
         given = {f"CELERY_{name.upper()}": value for name, value in given.items()}

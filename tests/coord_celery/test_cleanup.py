@@ -4,8 +4,8 @@ import os
 import threading
 
 import pytest
-from coord_celery import cleanup as module
-from coord_celery.cleanup import CleanupThread
+from coord_celery.cluster import cleanup as module
+from coord_celery.cluster.cleanup import CleanupThread
 
 from coord_core import errors
 

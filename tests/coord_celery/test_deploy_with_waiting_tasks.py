@@ -14,7 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from coord_celery.paths import app_path, lock_path, permits_path, task_ids_of
+from coord_celery.cluster.paths import app_path, lock_path, permits_path, task_ids_of
 
 from tests.coord_celery.earlier_release import environment_of
 from tests.coord_celery.processes import children_of

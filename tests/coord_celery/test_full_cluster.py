@@ -284,7 +284,7 @@ def test_why_with_a_token_that_may_only_read_writes_nothing_and_says_so(tmp_path
     cluster = Cluster(tmp_path)
     app = init_app(Celery("app", broker="memory://", set_as_current=False))
     app.conf.coord_url = f"{cluster.url('read', '/shop')}&timeout=60s"
-    monkeypatch.setattr("coord_celery.monitoring.monitor.problems_of", lambda *_: [])  # such as the missing worker
+    monkeypatch.setattr("coord_celery.watching.monitoring.monitor.problems_of", lambda *_: [])  # such as the missing worker
     monkeypatch.setattr(DistributedValue, "set", mock.Mock(side_effect=AssertionError("it has written")))
     try:
         code, output = invoke(app, "why", "--fail-on", "notice")

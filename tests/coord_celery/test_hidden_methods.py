@@ -6,8 +6,8 @@ from celery.bootsteps import StartStopStep
 from celery.contrib.abortable import AbortableTask
 from celery.contrib.django.task import DjangoTask
 from celery.worker.request import Request
-from coord_celery.adapter.redis_writing import _Channel
 from coord_celery.adapter.request import CoordRequest
+from coord_celery.brokers.redis.adapter.writing import _Channel
 from coord_celery.tasks.task import GuardedTask, LimitedTask, SingletonTask
 from kombu.transport.redis import SentinelChannel
 

@@ -6,14 +6,14 @@ import time
 import msgspec
 import pytest
 from coord_celery.beat.entries import BeatEntries, ListedEntry
-from coord_celery.monitoring.monitor import Overview
-from coord_celery.monitoring.problem import Problem
-from coord_celery.monitoring.task_info import TaskInfo
 from coord_celery.waiting.refused import RefusedTask, RefusedTasks
+from coord_celery.watching.monitoring.monitor import Overview
+from coord_celery.watching.monitoring.problem import Problem
+from coord_celery.watching.monitoring.task_info import TaskInfo
 from coord_celery.worker.membership import WorkerInfo
 
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.monitoring.stage import Stage
+from tests.coord_celery.watching.monitoring.stage import Stage
 from tests.support.filled import filled
 
 

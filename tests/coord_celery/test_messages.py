@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 import pytest
 from celery import Celery
-from coord_celery import messages
-from coord_celery.connections import producer_for
-from coord_celery.messages import Condition, ParkedHeader, Reservation, WindowHeader
-from coord_celery.project import Project
+from coord_celery.brokers.connections import producer_for
+from coord_celery.config.project import Project
+from coord_celery.messages import headers as messages
+from coord_celery.messages.headers import Condition, ParkedHeader, Reservation, WindowHeader
 from coord_celery.reservations import windows
 from coord_celery.reservations.reservation import QueuedTask
 from kombu import Queue

@@ -5,7 +5,7 @@ from base64 import b64decode
 
 import pytest
 from coord_celery import singleton_task
-from coord_celery.task_message import publish_again
+from coord_celery.messages.task_message import publish_again
 from coord_celery.waiting.parking import decode_message
 from kombu import Message
 

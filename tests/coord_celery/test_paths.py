@@ -1,6 +1,6 @@
 """The paths in the cluster."""
 
-from coord_celery.paths import KEY_BYTES_MAX, lock_path, reservation_path
+from coord_celery.cluster.paths import KEY_BYTES_MAX, lock_path, reservation_path
 from hypothesis import given
 from hypothesis import strategies as st
 

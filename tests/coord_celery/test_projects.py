@@ -12,9 +12,9 @@ from celery import Celery
 from coord_celery import init_app, limited_task, singleton_task
 from coord_celery.beat.election import BeatElection
 from coord_celery.beat.settings import BeatSettings
+from coord_celery.cluster.paths import reservation_path
 from coord_celery.commands.queue import keys_of
-from coord_celery.paths import reservation_path
-from coord_celery.project import Project
+from coord_celery.config.project import Project
 from coord_celery.waiting.parking import parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
 from coord_celery.waiting.sender import Sender

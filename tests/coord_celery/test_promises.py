@@ -67,7 +67,7 @@ def test_call_is_sent_without_the_cluster(app, monkeypatch, guard):
 
     decorator, options = GUARDS[guard]
     task = decorator(app, name="guarded", shared=False, **options)(work)
-    monkeypatch.setattr("coord_celery.link.ProducerConnection.client", fail)
+    monkeypatch.setattr("coord_celery.cluster.link.ProducerConnection.client", fail)
     task.delay(7)
     assert waiting(app) == 1
 

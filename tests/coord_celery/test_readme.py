@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from coord_celery import LimitedOptions, SingletonOptions
-from coord_celery.settings import MARGIN_S
+from coord_celery.config.settings import MARGIN_S
 
 from tests.coord_celery.manual import PAGES
 from tests.coord_celery.processes import with_our_path

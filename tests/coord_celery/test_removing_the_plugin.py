@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from coord_celery.paths import lock_path
+from coord_celery.cluster.paths import lock_path
 
 from tests.coord_celery.earlier_release import environment_of
 from tests.support.cluster.releases import ROOT

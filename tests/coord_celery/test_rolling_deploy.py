@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from coord_celery.paths import lock_path, permits_path
+from coord_celery.cluster.paths import lock_path, permits_path
 
 from tests.coord_celery.earlier_release import APP, environment_of
 from tests.support.cluster.releases import PREVIOUS_RELEASE_COMMIT, ROOT, released

@@ -8,10 +8,10 @@ from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 from coord_celery import init_app, singleton_task
 from coord_celery.beat.settings import BeatSettings
+from coord_celery.config.settings import Settings
 from coord_celery.definition.call_key import tenant_function
 from coord_celery.events.settings import EventsSettings
-from coord_celery.settings import Settings
-from coord_celery.signing import Keyring
+from coord_celery.messages.signing import Keyring
 from coord_celery.testing import without_servers
 
 NAMESPACES = [None, "CELERY", "JOBS", "jobs"]

@@ -13,9 +13,9 @@ from celery.exceptions import ImproperlyConfigured
 from coord_celery import init_app
 from coord_celery.beat.scheduler import Scheduler
 from coord_celery.bootsteps import CoordStep
-from coord_celery.messages import PARKED_HEADER
-from coord_celery.signing import Keyring, KeysUnusable, warn_of_unsigned
-from coord_celery.task_message import TaskMessage
+from coord_celery.messages.headers import PARKED_HEADER
+from coord_celery.messages.signing import Keyring, KeysUnusable, warn_of_unsigned
+from coord_celery.messages.task_message import TaskMessage
 from coord_celery.waiting.parking import Location, TaskRefused, check_signature, decode_message, encode_message
 
 from coord_core import errors

@@ -6,7 +6,7 @@ import signal
 import pytest
 from celery import group
 from coord_celery import singleton_workflow
-from coord_celery.paths import lock_path, permits_path
+from coord_celery.cluster.paths import lock_path, permits_path
 
 from tests import stop_first
 from tests.coord_celery.beat.beat_processes import Beats

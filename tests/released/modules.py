@@ -16,14 +16,12 @@ INTERNAL = {
         system system.* testing.proxies text types typos wire wire.*
     """,
     "coord_celery": """
-        adapter adapter.* app beat.* bootsteps callbacks cleanup commands.* connections console console.* copies definition
+        adapter adapter.* app beat.* bootsteps brokers brokers.* callbacks cluster cluster.* commands.* config config.* definition
         definition.* events.bootsteps events.buffer events.calling events.calls events.consumers events.details
-        events.dispatcher events.event_types events.handlers events.logs events.observer events.recorder events.records
-        events.handover events.settings events_task link messages
-        monitoring monitoring.* paths pool pool.* project publishing.* rabbitmq redelivery redelivery.* redis_restart reports
-        reports.* redis_support reservations reservations.* revoked running.* safe_redis setting_names settings signing stamps
-        task_message
-        tasks.* throttled_log waiting.* worker.* workflows workflows.*
+        events.dispatcher events.event_types events.handlers events.logs events.recorder events.records
+        events.handover events.settings messages messages.* pool pool.* publishing.*
+        reservations reservations.* running.*
+        tasks.* throttled_log waiting.* watching watching.* worker.* workflows workflows.*
     """,
     "coord_airflow": """
         child_process

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 from coord_celery.commands.main import coord
-from coord_celery.settings import SETTINGS
+from coord_celery.config.settings import SETTINGS
 
 from tests.released.interface import command_lines
 

@@ -34,8 +34,8 @@ The way of one call of a `@singleton_task` with the default options, if no other
                  12. at the signal `task_postrun`, `on_ended` (`callbacks.py`) calls `end` (`running/runner.py`)
                  13. `end` and `release_locks` (`running/finish.py`) send the request that releases the lock
 
-Each process gets its client from `link.py`.  The `__init__.py` of `publishing/` and of `running/` say what happens at a conflict.
-`messages.py` has the plugin's headers, and `task_message.py` the whole message with its route.
+Each process gets its client from `cluster/link.py`.  The `__init__.py` of `publishing/` and of `running/` say what happens at a
+conflict.  `messages/headers.py` has the plugin's headers, and `messages/task_message.py` the whole message with its route.
 
 The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as job, need and route.
 
@@ -55,7 +55,7 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     message id     The id of one message.  A retry keeps its task id, but gets a new message id.  Stored data calls it `number`.
     copy           The same message once more, for example because the broker has redelivered it.  Copies share their message id,
                    and none may run after one of them has finished.  So the cluster *records* the id after a run that may have
-                   copies (`copies.py`).
+                   copies (`messages/copies.py`).
     run            A `Run`: one message in the process that handles it, whether or not its body is called.  In `workflows/`, a run
                    is one call of a workflow, and its *steps* are its messages.
     demand         The locks, permits and rates that a run needs, and the queue in which it waits for them (`definition/needs.py`).
@@ -79,7 +79,7 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     fence          A `LeaseFence`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.
                    `Run.add_fence` sets it before the request for a lock, and `pool/watchdog.py` or `worker/stopper.py` enforces
                    it.  It has nothing to do with the fencing token.  With `RETAKE`, a run goes on (`running/retaking.py`).
-    project        An app's name and broker.  Tasks of two projects can share a lock, but are never duplicates (`project.py`).
+    project        An app's name and broker.  Tasks of two projects share locks, but are never duplicates (`config/project.py`).
 """
 
 from coord_celery.app import init_app

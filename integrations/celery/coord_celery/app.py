@@ -2,24 +2,25 @@
 
 from celery import Celery
 
-from coord_celery import callbacks, events_task
+from coord_celery import callbacks
 from coord_celery.adapter import signals
 from coord_celery.adapter.connecting import prepare_redis_connections
 from coord_celery.adapter.forking import renew_locks_after_forks
 from coord_celery.adapter.revoking import wrap_sent_commands
 from coord_celery.adapter.sending import wrap_send_task
 from coord_celery.bootsteps import CoordStep, CoordThreadsStep
-from coord_celery.connections import add_redis_timeouts
+from coord_celery.brokers.connections import add_redis_timeouts
+from coord_celery.brokers.rabbitmq.support import SpareMailboxStep
+from coord_celery.brokers.redis.redelivery.bootsteps import LeaseStep, RenewerStep
+from coord_celery.brokers.redis.restart import RedisRestartStep
+from coord_celery.brokers.redis.safe_fetching import FullRedisStep, SafeRedisStep
+from coord_celery.brokers.redis.support import RedisSupportStep
+from coord_celery.cluster.link import AppLink
+from coord_celery.cluster.revoked import record_sent
 from coord_celery.events.bootsteps import DispatcherStep, EventsStep, HandlersStep
-from coord_celery.link import AppLink
-from coord_celery.rabbitmq import SpareMailboxStep
-from coord_celery.redelivery.bootsteps import LeaseStep, RenewerStep
-from coord_celery.redis_restart import RedisRestartStep
-from coord_celery.redis_support import RedisSupportStep
-from coord_celery.reports.activity import ActivityStep
-from coord_celery.revoked import record_sent
-from coord_celery.safe_redis import FullRedisStep, SafeRedisStep
+from coord_celery.tasks import events_task
 from coord_celery.tasks.task import bind_callbacks
+from coord_celery.watching.reports.activity import ActivityStep
 from coord_celery.worker.delayed_calls import DelayedCallsStep
 from coord_celery.workflows import starter
 

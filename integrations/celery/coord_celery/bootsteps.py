@@ -22,24 +22,24 @@ from coord_celery.adapter.pools import Pool, is_forked, is_solo, pool_of, slots_
 from coord_celery.adapter.releases import check_worker
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first
-from coord_celery.events.observer import Observer
-from coord_celery.link import AppLink
+from coord_celery.cluster.link import AppLink
+from coord_celery.config.setting_names import real_name
+from coord_celery.config.settings import Settings
+from coord_celery.messages.signing import warn_of_unsigned
 from coord_celery.pool import programs, time_limits
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.pool.deferred_acks import AckPipe
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
 from coord_celery.pool.visibility import hidden_pool_error, is_pool_hidden
-from coord_celery.reports.activity import Activity
-from coord_celery.reports.configuration import ConfigurationReport
-from coord_celery.reports.outcomes import Batch
-from coord_celery.reports.reporter import Reporter
 from coord_celery.running.unstarted import on_revoke_received
-from coord_celery.setting_names import real_name
-from coord_celery.settings import Settings
-from coord_celery.signing import warn_of_unsigned
 from coord_celery.tasks.own import OwnTask
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
+from coord_celery.watching.observer import Observer
+from coord_celery.watching.reports.activity import Activity
+from coord_celery.watching.reports.configuration import ConfigurationReport
+from coord_celery.watching.reports.outcomes import Batch
+from coord_celery.watching.reports.reporter import Reporter
 from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.greenlet_session import GreenletSession
 from coord_celery.worker.membership import Membership, WorkerInfo

@@ -11,29 +11,29 @@ from typing import Any
 from celery import Celery, Task, states
 from celery.exceptions import InvalidTaskError, NotRegistered, TaskRevokedError
 
-from coord_celery.adapter.rabbitmq_publishing import confirm_tasks
 from coord_celery.adapter.request import DELIVERY, Duties, PoolProcesses, is_reporting_stop, use_request
 from coord_celery.adapter.sending import Send
 from coord_celery.adapter.tracer import Tracer, outcome_of_stop, wrap_tracer
-from coord_celery.copies import acknowledge_former
+from coord_celery.brokers.rabbitmq.adapter.publishing import confirm_tasks
+from coord_celery.brokers.rabbitmq.support import confirmation_of
 from coord_celery.definition.declaration import check_plain
 from coord_celery.definition.stacked import log_if_stacked
 from coord_celery.events.calls import calls
-from coord_celery.events.observer import Observer
 from coord_celery.events.recorder import Recording
-from coord_celery.messages import OBSERVED, PARKED_HEADER, forget_waiting, turn_keys
+from coord_celery.messages.copies import acknowledge_former
+from coord_celery.messages.headers import OBSERVED, PARKED_HEADER, forget_waiting, turn_keys
+from coord_celery.messages.stamps import stamp_in
+from coord_celery.messages.task_message import receive
 from coord_celery.pool import arrival_order
 from coord_celery.pool.stoppable import Stopped
 from coord_celery.publishing.monitored import is_in_beat
 from coord_celery.publishing.publish import send_call
 from coord_celery.publishing.recorded import send_recorded
-from coord_celery.rabbitmq import confirmation_of
 from coord_celery.running import interruptions, repeats, runner
 from coord_celery.running.unstarted import abandon, keeps_result
-from coord_celery.stamps import stamp_in
-from coord_celery.task_message import receive
 from coord_celery.tasks import hooks
 from coord_celery.tasks.task import GuardedTask
+from coord_celery.watching.observer import Observer
 from coord_celery.worker.stopped_tasks import StoppedTasks, explain_exception
 from coord_celery.workflows import pending, steps
 from coord_celery.workflows.sending import send_step
@@ -135,7 +135,8 @@ def on_received(request: Any) -> bool:
         is_guarded_or_step = _prepare_request(request)
         return is_guarded_or_step
     finally:
-        # This comes after the time of receipt is set: `copies.py` must see each late renewal of the lease that has the message.
+        # This comes after the time of receipt is set: `messages/copies.py` must see each late renewal of the lease that has the
+        # message.
         if (renewer := getattr(request.app, "coord_renewer", None)) is not None:
             renewer.on_received(request, are_copies_dropped=is_guarded_or_step)
 

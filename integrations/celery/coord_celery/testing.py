@@ -20,7 +20,7 @@ from celery import Celery
 
 from coord_celery.adapter.app import new_connections
 from coord_celery.app import init_app
-from coord_celery.setting_names import prefixed
+from coord_celery.config.setting_names import prefixed
 from coord_core.typos import encode
 
 __all__ = ["without_servers"]

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from celery import Celery
-from coord_celery.settings import Settings as CelerySettings
+from coord_celery.config.settings import Settings as CelerySettings
 from coord_tooz.driver import client_url
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -7,7 +7,7 @@ from coord_celery.beat.entries import entries_of, entry_map
 from coord_celery.beat.plan import Plan
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
-from coord_celery.signing import Keyring
+from coord_celery.messages.signing import Keyring
 
 from tests.coord_celery.shop import make_app
 

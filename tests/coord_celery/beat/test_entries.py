@@ -12,7 +12,7 @@ from coord_celery.beat.due_times import NEVER_MS, due_after, milliseconds, momen
 from coord_celery.beat.entries import BeatEntries, entries_of, entry_map
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.commands.main import coord
-from coord_celery.signing import Keyring
+from coord_celery.messages.signing import Keyring
 
 from coord_core import errors
 from tests.coord_celery.beat.plans import FOLLOW, HOUR, MORNING, plan_of, publish

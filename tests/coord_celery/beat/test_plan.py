@@ -11,7 +11,7 @@ from coord_celery.beat.plan import SCHEDULE_ERROR_RETRY_MS, Plan
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.sharded_map import ShardedMap, shard_of
 from coord_celery.beat.stored_progress import StoredProgress
-from coord_celery.signing import Keyring
+from coord_celery.messages.signing import Keyring
 
 from coord_core import errors
 from tests.coord_celery.beat.plans import FOLLOW, HOUR, MORNING, plan_of, publish

@@ -4,7 +4,7 @@ import pytest
 import redis
 from coord_celery.beat.broker import BrokerConnection
 from coord_celery.beat.settings import BeatSettings
-from coord_celery.messages import DUE_HEADER
+from coord_celery.messages.headers import DUE_HEADER
 from kombu import Exchange, Queue
 
 from coord_core import errors

@@ -9,10 +9,11 @@ import pytest
 import redis
 from amqp.exceptions import NotFound
 from celery import Celery
-from coord_celery import connections, init_app
+from coord_celery import init_app
 from coord_celery.adapter.remote_control import ask_workers
-from coord_celery.reports.queue_lengths import QueueLengths
+from coord_celery.brokers import connections
 from coord_celery.waiting.lost_turns import LostTurns
+from coord_celery.watching.reports.queue_lengths import QueueLengths
 from kombu.exceptions import OperationalError
 from kombu.transport import memory
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 from coord_celery import init_app, singleton_task
-from coord_celery.messages import PARKED_HEADER
-from coord_celery.task_message import TaskMessage, top_priority
+from coord_celery.messages.headers import PARKED_HEADER
+from coord_celery.messages.task_message import TaskMessage, top_priority
 from coord_celery.waiting.sender import Sender
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 from kombu import Queue

@@ -8,13 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 from celery import group
-from coord_celery import connections, singleton_task, singleton_workflow
+from coord_celery import singleton_task, singleton_workflow
 from coord_celery.adapter import delayed_messages
-from coord_celery.messages import ATTEMPT_HEADER, OUTAGE_HEADER
+from coord_celery.brokers import connections
+from coord_celery.messages.headers import ATTEMPT_HEADER, OUTAGE_HEADER
 from coord_celery.pool import contact
 from coord_celery.pool.contact import Contact
-from coord_celery.reports.queue_lengths import QueueLengths
 from coord_celery.running import admission
+from coord_celery.watching.reports.queue_lengths import QueueLengths
 from coord_celery.worker.delayed_calls import DelayedCalls
 from kombu import Queue
 

@@ -7,11 +7,11 @@ import pytest
 from amqp import Channel
 from celery import Celery, group
 from coord_celery import init_app, limited_task, singleton_task, singleton_workflow
-from coord_celery.adapter import rabbitmq_publishing
-from coord_celery.adapter.rabbitmq_publishing import Confirmation
-from coord_celery.link import AppLink
-from coord_celery.rabbitmq import confirmation_of
-from coord_celery.stamps import RUN_STAMP, with_stamps
+from coord_celery.brokers.rabbitmq.adapter import publishing as rabbitmq_publishing
+from coord_celery.brokers.rabbitmq.adapter.publishing import Confirmation
+from coord_celery.brokers.rabbitmq.support import confirmation_of
+from coord_celery.cluster.link import AppLink
+from coord_celery.messages.stamps import RUN_STAMP, with_stamps
 from kombu import Queue
 from kombu.exceptions import OperationalError
 

@@ -12,7 +12,7 @@ from coord_celery.adapter.broker_errors import is_queue_down
 from coord_celery.beat.scheduler import Scheduler
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
-from coord_celery.monitoring.problem import Problem
+from coord_celery.watching.monitoring.problem import Problem
 from kombu import Connection
 from kombu.exceptions import OperationalError
 
@@ -205,7 +205,7 @@ def test_programs_keep_confirm_publish_beside_their_events_and_commands(make_sho
 @pytest.mark.parametrize("has_problem", [False, True])
 def test_why_says_that_it_cannot_see_alarms(busy_shop, broker_url, monkeypatch, has_problem):
     problems = [Problem("notice", "broker", "Tasks wait", "Wait", namespace="", about="workers")] if has_problem else []
-    monkeypatch.setattr("coord_celery.monitoring.monitor.problems_of", lambda *_: problems)  # not those of other tests
+    monkeypatch.setattr("coord_celery.watching.monitoring.monitor.problems_of", lambda *_: problems)  # not those of other tests
     code, output = invoke(busy_shop.app, "why")
     assert code == 0
     assert ("alarms" in output.partition("not checked:")[2]) == broker_url.startswith("amqp")

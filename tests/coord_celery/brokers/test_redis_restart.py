@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 from celery import Celery
-from coord_celery.adapter.redis_faults import keep_usable_when_closed, restore_only_when_open
+from coord_celery.brokers.redis.adapter.faults import keep_usable_when_closed, restore_only_when_open
 from kombu import Connection, Exchange, Queue
 
 from tests.coord_celery.conftest import close_shop, open_shop

@@ -6,8 +6,8 @@ import kombu
 import pytest
 import redis
 from celery import Celery
-from coord_celery.adapter.redis_fetching import Fetcher, Safety
-from coord_celery.copies import HELD_PART
+from coord_celery.brokers.redis.adapter.fetching import Fetcher, Safety
+from coord_celery.messages.copies import HELD_PART
 
 from tests.support.waiting import until
 

@@ -8,9 +8,9 @@ from uuid import uuid4
 
 import pytest
 import redis
-from coord_celery.adapter import redis_sentinel
 from coord_celery.beat.broker import BrokerConnection
 from coord_celery.beat.settings import BeatSettings
+from coord_celery.brokers.redis.adapter import sentinel as redis_sentinel
 
 from tests.coord_celery.conftest import close_shop, open_shop
 from tests.coord_celery.shop import make_app
@@ -103,7 +103,7 @@ def publish(beat):
 
 def test_waiting_call_goes_to_the_new_master(tmp_path, servers, redis_socket, cluster):
     settings = json.dumps({"broker_transport_options": {"master_name": "shop"}})
-    constants = json.dumps({"adapter.redis_sentinel.INTERVAL_S": 0, "adapter.redis_sentinel.TIMEOUT_S": 60})
+    constants = json.dumps({"brokers.redis.adapter.sentinel.INTERVAL_S": 0, "brokers.redis.adapter.sentinel.TIMEOUT_S": 60})
     shop = open_shop(tmp_path, servers.url, redis_socket, cluster, SHOP_SETTINGS=settings, SHOP_CONSTANTS=constants)
     try:
         shop.start_worker("-c", "1")

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from celery.app.task import Context
-from coord_celery.messages import PARKED_HEADER, message_id_of
-from coord_celery.task_message import TaskMessage, receive
+from coord_celery.messages.headers import PARKED_HEADER, message_id_of
+from coord_celery.messages.task_message import TaskMessage, receive
 from coord_celery.waiting import lost_turns
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, parking_path

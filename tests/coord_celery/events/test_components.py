@@ -12,6 +12,7 @@ from celery.events import Event
 from celery.events.state import State
 from celery.exceptions import Ignore, ImproperlyConfigured
 from coord_celery import init_app, on_event
+from coord_celery.cluster.paths import WORKFLOW_TASK
 from coord_celery.events import bootsteps, calling
 from coord_celery.events.buffer import Buffer, Gap
 from coord_celery.events.consumers import EventConsumers
@@ -20,8 +21,7 @@ from coord_celery.events.receiver import TopicReceiver
 from coord_celery.events.recorder import Recording
 from coord_celery.events.records import encode, identify, in_batches
 from coord_celery.events.settings import EventsSettings
-from coord_celery.monitoring.history import History
-from coord_celery.paths import WORKFLOW_TASK
+from coord_celery.watching.monitoring.history import History
 
 import coord_core
 from coord_core.client.resources.topic_data import check_batch

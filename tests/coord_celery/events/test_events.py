@@ -12,12 +12,12 @@ from unittest.mock import Mock
 import pytest
 from celery import states
 from celery.events.state import State
+from coord_celery.cluster.paths import EVENTS_TASK
 from coord_celery.events.consumers import dead_letters_of
 from coord_celery.events.receiver import TopicReceiver
 from coord_celery.events.recorder import Recorder
 from coord_celery.events.records import GAP, TaskDelivery, decode, encode, identify
 from coord_celery.events.settings import EventsSettings
-from coord_celery.paths import EVENTS_TASK
 
 from tests.coord_celery.events.handler_processes import handler_environment, processed_events
 from tests.coord_celery.queued import waiting_at_the_broker

@@ -6,11 +6,11 @@ import time
 
 import pytest
 from coord_celery.events.logs import LogRecorder, describe
-from coord_celery.monitoring.changes import changes_of
-from coord_celery.monitoring.history import History
-from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.snapshot import Snapshot
-from coord_celery.reports.queues import AppReport
+from coord_celery.watching.monitoring.changes import changes_of
+from coord_celery.watching.monitoring.history import History
+from coord_celery.watching.monitoring.namespace import Namespace
+from coord_celery.watching.monitoring.snapshot import Snapshot
+from coord_celery.watching.reports.queues import AppReport
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,11 @@ from contextlib import suppress
 
 import pytest
 from celery.exceptions import ImproperlyConfigured
+from coord_celery.config.settings import Settings
 from coord_celery.pool import programs
 from coord_celery.pool.processes import ProcessId
 from coord_celery.pool.programs import RUN_NUMBER_MAX, RunMark
 from coord_celery.pool.shared_state import process_started
-from coord_celery.settings import Settings
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it needs /proc")
 

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 from celery import chain, states
 from coord_celery import CoordUnavailable, SingletonConflict, singleton_task
+from coord_celery.cluster.revoked import record
 from coord_celery.publishing import debounce
 from coord_celery.reservations import windows
 from coord_celery.reservations.windows import WINDOWS_MAX
-from coord_celery.revoked import record
 from kombu.exceptions import OperationalError
 
 from coord_core import errors

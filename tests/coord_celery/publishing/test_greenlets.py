@@ -28,7 +28,7 @@ def bill(customer): ...
 """
 PUBLISH = """
 from coord_celery import DuplicateTask
-from coord_celery.cleanup import cleanup
+from coord_celery.cluster.cleanup import cleanup
 
 def publish(customer):
     try:

@@ -6,10 +6,10 @@ import pytest
 from celery import Task, states
 from celery.exceptions import SoftTimeLimitExceeded
 from coord_celery import CoordUnavailable, DuplicateTask, Limit, limited_task
-from coord_celery.paths import listed_paths, reservations_prefix, resource_at
+from coord_celery.cluster.paths import listed_paths, reservations_prefix, resource_at
+from coord_celery.cluster.revoked import record
 from coord_celery.publishing import many
 from coord_celery.reservations import reservation
-from coord_celery.revoked import record
 
 from coord_core import AsyncDistributedValue, errors
 from coord_core.client.blocking.bridge import Bridge

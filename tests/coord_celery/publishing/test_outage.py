@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 from coord_celery import CoordUnavailable, singleton_workflow
-from coord_celery.messages import CALL_TIME_HEADER
+from coord_celery.messages.headers import CALL_TIME_HEADER
 from coord_celery.publishing import outage
 
 from coord_core import DistributedValue, connect, errors
@@ -39,8 +39,8 @@ def dead_url(request):
 def down(app, dead_url, monkeypatch):
     """Take the app's cluster away.  Return a function after which a call that waits for it would wait for an hour."""
     app.conf.coord_url = dead_url
-    monkeypatch.setattr("coord_celery.settings.WAIT_S", 0.02)
-    yield lambda: monkeypatch.setattr("coord_celery.settings.WAIT_S", HOUR)
+    monkeypatch.setattr("coord_celery.config.settings.WAIT_S", 0.02)
+    yield lambda: monkeypatch.setattr("coord_celery.config.settings.WAIT_S", HOUR)
     app.coord_link.client().close(0)
 
 
@@ -92,7 +92,7 @@ def test_outage_is_logged_once_with_its_reason(declare, down, caplog):
 
 @pytest.mark.parametrize(("query", "expected"), [("", 3), ("?ttl=20s", 3), ("?ttl=20s&timeout=10s", 10)])
 def test_timeout_of_the_url_replaces_the_default(app, monkeypatch, query, expected):
-    monkeypatch.setattr("coord_celery.settings.WAIT_S", 3)
+    monkeypatch.setattr("coord_celery.config.settings.WAIT_S", 3)
     app.conf.coord_url = f"coord://127.0.0.1:1/shop{query}"
     assert app.coord_link.settings.wait_s == expected
 
@@ -147,15 +147,15 @@ def test_frozen_cluster_loses_no_call_and_blocks_no_key(app, declare, ran, start
     dev = start_dev("--nodes", "1")
     app.conf.coord_url = f"{dev.url}?ttl={HOUR}s"
     sync = declare()
-    monkeypatch.setattr("coord_celery.settings.WAIT_S", 60)
+    monkeypatch.setattr("coord_celery.config.settings.WAIT_S", 60)
     app.coord_link.client().wait_connected(60)
-    monkeypatch.setattr("coord_celery.settings.WAIT_S", 0.5)
+    monkeypatch.setattr("coord_celery.config.settings.WAIT_S", 0.5)
     dev.signal_nodes(signal.SIGSTOP)
     try:
         results = [sync.delay(7, str(number)) for number in range(20)]
     finally:
         dev.signal_nodes(signal.SIGCONT)
-    monkeypatch.setattr("coord_celery.settings.WAIT_S", 60)
+    monkeypatch.setattr("coord_celery.config.settings.WAIT_S", 60)
     until(lambda: app.coord_link.connection() not in outage._outages, "the outage is over")
     for _ in results:
         run_next(sync)
@@ -170,7 +170,8 @@ if sys.argv[2] == "gevent":
     from gevent import monkey
     monkey.patch_all()
 from celery import Celery
-from coord_celery import init_app, settings, singleton_task
+from coord_celery.config import settings
+from coord_celery import init_app, singleton_task
 
 app = init_app(Celery("app", broker="memory://"))
 app.conf.coord_url = sys.argv[1]

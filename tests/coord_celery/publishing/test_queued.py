@@ -15,8 +15,8 @@ import pytest
 from celery import signature, states
 from click.testing import CliRunner
 from coord_celery import CoordUnavailable, DuplicateTask, SingletonOptions
+from coord_celery.cluster.paths import reservation_path
 from coord_celery.commands.queue import queue
-from coord_celery.paths import reservation_path
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reservations.reservation import QueuedTask, reserve
 from coord_celery.waiting.parking import decode_message, parking_path

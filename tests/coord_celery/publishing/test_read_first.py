@@ -5,8 +5,8 @@ import time
 import pytest
 from celery import states
 from coord_celery import CoordUnavailable
+from coord_celery.cluster.revoked import record
 from coord_celery.reservations import read_first
-from coord_celery.revoked import record
 
 from coord_core import errors
 from coord_core.client.runtime.driver import Driver

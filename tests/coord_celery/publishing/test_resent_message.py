@@ -16,9 +16,9 @@ from celery.app.task import Context
 from celery.signals import before_task_publish
 from celery.worker.request import Request
 from coord_celery import limited_task
-from coord_celery.messages import ATTEMPT_HEADER, PARKED_HEADER
-from coord_celery.signing import Keyring
-from coord_celery.task_message import Changes, TaskMessage, publish_again, receive
+from coord_celery.messages.headers import ATTEMPT_HEADER, PARKED_HEADER
+from coord_celery.messages.signing import Keyring
+from coord_celery.messages.task_message import Changes, TaskMessage, publish_again, receive
 from coord_celery.waiting.parking import Location, decode_message, encode_message, parking_path
 from coord_celery.waiting.refused import RefusedTasks
 from kombu import Exchange, Queue

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 from coord_celery import SingletonOptions
-from coord_celery.copies import run_record_path
-from coord_celery.messages import CONDITION_HEADER, Condition, Reservation
-from coord_celery.project import Project
+from coord_celery.config.project import Project
+from coord_celery.messages.copies import run_record_path
+from coord_celery.messages.headers import CONDITION_HEADER, Condition, Reservation
 from coord_celery.reservations import reservation
 from coord_celery.reservations.reservation import (
     ANY_TASK,

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 from coord_celery import Limit, init_app, singleton_task
-from coord_celery.paths import reservation_path
+from coord_celery.cluster.paths import reservation_path
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.waiting.parking import decode_message, parking_path

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from celery import states
 from coord_celery import DuplicateTask, Limit
-from coord_celery.messages import STAND_IN_HEADER
+from coord_celery.messages.headers import STAND_IN_HEADER
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reservations.read_first import Reads
 from coord_celery.waiting.parking import parking_path

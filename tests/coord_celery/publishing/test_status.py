@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from coord_celery import CoordUnavailable, Limit, singleton_task
-from coord_celery.revoked import record
+from coord_celery.cluster.revoked import record
 
 from tests.coord_celery.queued import dispatch, lock_of, run_next
 

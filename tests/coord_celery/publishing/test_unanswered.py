@@ -5,7 +5,7 @@ import uuid
 
 import pytest
 from coord_celery import CoordUnavailable
-from coord_celery.cleanup import cleanup
+from coord_celery.cluster.cleanup import cleanup
 from coord_celery.publishing import many, publish
 from coord_celery.reservations import windows
 from coord_celery.running import admission

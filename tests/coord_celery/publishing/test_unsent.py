@@ -6,7 +6,7 @@ import uuid
 import pytest
 from celery import Celery
 from coord_celery import CoordUnavailable, Limit, singleton_task
-from coord_celery.cleanup import cleanup
+from coord_celery.cluster.cleanup import cleanup
 from coord_celery.publishing import publish
 from coord_celery.publishing.unsent import is_unsent
 

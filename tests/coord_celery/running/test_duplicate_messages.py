@@ -13,9 +13,9 @@ from celery import Celery, group
 from celery.app.trace import build_tracer
 from celery.exceptions import Reject
 from coord_celery import LimitedOptions, limited_task, singleton_task
-from coord_celery.copies import REMEMBERED_S, acknowledge_former, remembered_s, run_record_path
-from coord_celery.messages import MESSAGE_ID_HEADER
-from coord_celery.settings import VISIBILITY_TIMEOUT_S
+from coord_celery.config.settings import VISIBILITY_TIMEOUT_S
+from coord_celery.messages.copies import REMEMBERED_S, acknowledge_former, remembered_s, run_record_path
+from coord_celery.messages.headers import MESSAGE_ID_HEADER
 from coord_celery.waiting.parking import parking_path
 
 from tests.coord_celery.queued import dispatch, request_of, run, take
@@ -104,7 +104,7 @@ def worker(app, monkeypatch):
     """Return a function that lets this process act as a worker with a broker and a pool."""
 
     def act_as(broker, pool):
-        monkeypatch.setattr("coord_celery.settings._uses_rabbitmq", lambda _: broker == "rabbitmq")
+        monkeypatch.setattr("coord_celery.config.settings._uses_rabbitmq", lambda _: broker == "rabbitmq")
         app.coord_link.has_solo_pool = pool == "solo"
 
     return act_as
@@ -147,7 +147,7 @@ def test_run_that_gets_long_is_recorded_for_ten_minutes_on_rabbitmq(app, declare
     ttls = []
 
     def take_long(task):
-        monkeypatch.setattr("coord_celery.copies.UNNOTICED_LOSS_S", 0)
+        monkeypatch.setattr("coord_celery.messages.copies.UNNOTICED_LOSS_S", 0)
         ttls.append(remembered_s(task, message.headers[MESSAGE_ID_HEADER]))
 
     task = declare(take_long, acks_late=True)

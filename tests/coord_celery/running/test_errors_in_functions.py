@@ -7,7 +7,7 @@ import pytest
 from celery import states
 from celery.exceptions import Ignore
 from coord_celery import Limit, limited_task, singleton_task
-from coord_celery.messages import Reservation
+from coord_celery.messages.headers import Reservation
 from pydantic import BaseModel
 
 from coord_core.errors import Unavailable

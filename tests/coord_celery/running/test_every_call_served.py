@@ -15,9 +15,10 @@ import pytest
 from celery import Task, states
 from celery.worker import state as worker_state
 from celery.worker.control import Panel
-from coord_celery import CoordUnavailable, Limit, limited_task, revoked, singleton_task
+from coord_celery import CoordUnavailable, Limit, limited_task, singleton_task
 from coord_celery.adapter.revoking import wrap_received_commands
-from coord_celery.copies import run_record_path
+from coord_celery.cluster import revoked
+from coord_celery.messages.copies import run_record_path
 from coord_celery.reservations.reservation import confirm, reserve
 from coord_celery.running import admission, replacing
 

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 from coord_celery import Limit, singleton_task
 from coord_celery.commands.queue import keys_of
-from coord_celery.messages import own_headers
+from coord_celery.messages.headers import own_headers
 from coord_celery.waiting.parking import end_waits
 
 from coord_core import DistributedValue, connect, errors

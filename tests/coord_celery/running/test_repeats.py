@@ -9,9 +9,9 @@ from celery.app.trace import trace_task_ret
 from celery.exceptions import WorkerLostError
 from celery.utils.imports import symbol_by_name
 from coord_celery import Limit, LimitedOptions, SingletonOptions, callbacks, singleton_task
+from coord_celery.messages.task_message import receive
 from coord_celery.pool.shared_state import StopCause
 from coord_celery.running import repeats
-from coord_celery.task_message import receive
 
 from tests.coord_celery.queued import dispatch, lock_of, parked, take, tracer_of
 from tests.support.waiting import until

@@ -12,8 +12,9 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from coord_celery import Limit, limited_task, revoked, singleton_task
+from coord_celery import Limit, limited_task, singleton_task
 from coord_celery.adapter.request import Revoked
+from coord_celery.cluster import revoked
 
 from coord_core import DistributedValue, errors
 from coord_core.client.jobs import Jobs

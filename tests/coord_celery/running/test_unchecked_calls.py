@@ -9,7 +9,7 @@ import pytest
 from celery import Celery, states
 from celery.exceptions import SoftTimeLimitExceeded
 from coord_celery import DuplicateTask, init_app, singleton_task
-from coord_celery.cleanup import cleanup
+from coord_celery.cluster.cleanup import cleanup
 from coord_celery.publishing import publish
 from coord_celery.reservations import call_time
 from coord_celery.running import admission, unchecked
@@ -28,7 +28,7 @@ def during():
 def declare(app, ran, during, monkeypatch):
     """Return the task of a worker, and the same task in a publisher that cannot reach the cluster."""
     web = init_app(Celery("app", broker=app.conf.broker_url, backend="cache+memory://", set_as_current=False))
-    monkeypatch.setattr("coord_celery.settings.WAIT_S", 0.01)
+    monkeypatch.setattr("coord_celery.config.settings.WAIT_S", 0.01)
 
     def declare(**options):
         def sync(self, account, text=""):

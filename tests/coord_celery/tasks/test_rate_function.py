@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 from coord_celery import Limit, LimitedTask, limited_task, singleton_task
-from coord_celery.paths import rate_path
-from coord_celery.reports import queues
+from coord_celery.cluster.paths import rate_path
+from coord_celery.watching.reports import queues
 
 
 def send(customer):

@@ -6,9 +6,9 @@ import uuid
 import pytest
 from celery import chain, states
 from coord_celery import Limit, limited_task, singleton_task, singleton_workflow
+from coord_celery.cluster.paths import WORKFLOW_TASK
 from coord_celery.commands.queue import keys_of
 from coord_celery.events.records import TaskDelivery, encode, identify
-from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.running.unstarted import abandon
 
 from tests.coord_celery.queued import dispatch, lock_of, parked, request_of, run, run_next, take

@@ -9,7 +9,7 @@ from celery.exceptions import ImproperlyConfigured
 from celery.signals import task_failure, task_received
 from celery.worker.request import Request
 from coord_celery import SingletonTask, limited_task, singleton_task
-from coord_celery.messages import TENANT_HEADER
+from coord_celery.messages.headers import TENANT_HEADER
 from coord_celery.waiting.parking import decode_message, parking_path
 
 from tests.coord_celery.queued import run, run_next, take

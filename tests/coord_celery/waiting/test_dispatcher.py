@@ -8,8 +8,8 @@ import redis
 from amqp.exceptions import AccessRefused, MessageNacked, NotFound, PreconditionFailed
 from celery import Celery
 from coord_celery import callbacks
-from coord_celery.messages import PARKED_HEADER
-from coord_celery.task_message import TaskMessage
+from coord_celery.messages.headers import PARKED_HEADER
+from coord_celery.messages.task_message import TaskMessage
 from coord_celery.waiting import lost_turns
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, parking_path

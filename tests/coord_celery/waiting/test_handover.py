@@ -8,15 +8,15 @@ import msgspec
 import pytest
 from celery import Celery
 from coord_celery import init_app
-from coord_celery.messages import PARKED_HEADER
-from coord_celery.paths import app_path
-from coord_celery.project import Project
-from coord_celery.reports.queues import AppReport, QueueWatch, report_path
+from coord_celery.cluster.paths import app_path
+from coord_celery.config.project import Project
+from coord_celery.messages.headers import PARKED_HEADER
 from coord_celery.waiting import task_dispatcher
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
+from coord_celery.watching.reports.queues import AppReport, QueueWatch, report_path
 from coord_celery.worker.deploys import DeployWatch
 
 from tests.coord_celery.conftest import on_both_brokers
@@ -71,7 +71,7 @@ class Fleet:
 def fleet(app, broker_url, monkeypatch):
     for name in ("PAUSE_S", "PROBE_S", "TERM_S_MIN"):
         monkeypatch.setattr(task_dispatcher, name, 0.02)
-    monkeypatch.setattr("coord_celery.reports.queues.MEASURE_S", 0.05)
+    monkeypatch.setattr("coord_celery.watching.reports.queues.MEASURE_S", 0.05)
     with ExitStack() as stack:
         yield Fleet(app, broker_url, stack)
 

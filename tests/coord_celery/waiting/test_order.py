@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from coord_celery import Limit, limited_task, singleton_task
-from coord_celery.paths import queue_key
+from coord_celery.cluster.paths import queue_key
 from coord_celery.pool import arrival_order
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.waiting import lost_turns

@@ -9,7 +9,7 @@ from celery.app.trace import trace_task
 from celery.exceptions import TaskRevokedError
 from celery.signals import before_task_publish
 from coord_celery import SingletonConflict
-from coord_celery.messages import MESSAGE_ID_HEADER
+from coord_celery.messages.headers import MESSAGE_ID_HEADER
 from coord_celery.waiting.parking import decode_message
 
 from tests.coord_celery.conftest import assert_no_overlap, on_both_brokers

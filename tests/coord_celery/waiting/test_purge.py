@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 from celery import chord
 from coord_celery import Limit, limited_task, singleton_workflow
-from coord_celery.messages import PROJECT_HEADER
-from coord_celery.signing import Keyring
+from coord_celery.messages.headers import PROJECT_HEADER
+from coord_celery.messages.signing import Keyring
 from coord_celery.waiting.parking import decode_message, encode_message, location_of, parking_path
 from coord_celery.waiting.refused import KeptTasks
 

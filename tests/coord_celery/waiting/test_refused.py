@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from celery import Celery
-from coord_celery.messages import PARKED_HEADER
+from coord_celery.messages.headers import PARKED_HEADER
 from coord_celery.waiting import task_dispatcher
 from coord_celery.waiting.parking import parking_path
 from coord_celery.waiting.refused import RefusedTasks

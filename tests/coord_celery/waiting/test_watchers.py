@@ -11,9 +11,9 @@ import pytest
 from celery import Task, beat, signals, states
 from coord_celery import Limit, limited_task, singleton_task, singleton_workflow
 from coord_celery.adapter.tracer import attached_to
-from coord_celery.link import AppLink
-from coord_celery.messages import ENTRY_HEADER
-from coord_celery.paths import WORKFLOW_TASK
+from coord_celery.cluster.link import AppLink
+from coord_celery.cluster.paths import WORKFLOW_TASK
+from coord_celery.messages.headers import ENTRY_HEADER
 from coord_celery.waiting.parking import WAITING
 
 from coord_core import errors

@@ -11,7 +11,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker.state import task_ready
 from coord_celery import callbacks
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END, _accepted, acknowledge_soon, start
-from coord_celery.messages import TICKET
+from coord_celery.messages.headers import TICKET
 from coord_celery.pool.arrival_order import ArrivalOrder
 from kombu.asynchronous import Hub
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from celery import Celery
 from coord_celery import Limit, limited_task, singleton_task
-from coord_celery.paths import app_path
+from coord_celery.cluster.paths import app_path
 from coord_celery.worker.deploys import DeployWatch
 from coord_celery.worker.membership import Membership, WorkerInfo, definitions_of
 

@@ -8,7 +8,7 @@ import pytest
 from celery import states
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded
 from coord_celery import LockLost
-from coord_celery.paths import app_path
+from coord_celery.cluster.paths import app_path
 
 from tests.coord_celery.conftest import assert_no_overlap, close_shop, open_shop
 from tests.coord_celery.events.handler_processes import handler_environment, processed_events

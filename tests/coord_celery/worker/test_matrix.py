@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import redis
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded
-from coord_celery.paths import app_path, lock_path
+from coord_celery.cluster.paths import app_path, lock_path
 from coord_celery.pool.shared_state import process_started
 
 from tests.coord_celery.conftest import Run, Shop, Worker, assert_no_overlap, close_shop, open_shop

@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from celery import Celery
 from coord_celery import LockLost
+from coord_celery.config.settings import Settings
 from coord_celery.pool.shared_state import LeaseFence, StopCause
 from coord_celery.pool.stoppable import Stoppable, Stopped, raise_if_stopped
-from coord_celery.settings import Settings
 from coord_celery.worker.stopper import Stopper
 from pydantic import BaseModel
 

@@ -11,10 +11,10 @@ import pytest
 from celery import Celery, states
 from celery.exceptions import WorkerLostError
 from coord_celery import singleton_workflow
-from coord_celery.monitoring.problem import explain_error
+from coord_celery.config.settings import Settings
 from coord_celery.pool.shared_state import LeaseFence, Progress, SharedState, StopCause, process_started
 from coord_celery.pool.watchdog import enforce
-from coord_celery.settings import Settings
+from coord_celery.watching.monitoring.problem import explain_error
 from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.stopped_tasks import REASONS, StoppedTasks
 
@@ -217,7 +217,7 @@ def test_outage_is_named_by_the_result_the_log_the_event_and_why(own_cluster, ma
         (line,) = own_lines(worker, result)
         assert f"coord stopped {GUARDED}[{result.id}]" in line
 
-    monkeypatch.setattr("coord_celery.monitoring.checks.failures.LATE_S", 0)
+    monkeypatch.setattr("coord_celery.watching.monitoring.checks.failures.LATE_S", 0)
     shop.app.coord_link.close()  # its session has expired, too
     found = until(lambda: "has failed 2 times" in (output := invoke(shop.app, "why")[1]) and output, "the failures are stored")
     assert text in found

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 from celery import concurrency
 from celery.app.defaults import DEFAULTS
-from coord_celery.paths import lock_path
+from coord_celery.cluster.paths import lock_path
 from coord_celery.pool.shared_state import process_started
 
 from tests.coord_celery.conftest import assert_no_overlap
@@ -31,7 +31,7 @@ WORKER = f"celery -A {HERE}.ways worker --hostname {{name}}@localhost {OPTIONS}"
 DAEMON = "--pidfile={files}.pid --logfile={files}.out"
 BEAT = "--beat --schedule {files}.schedule"
 #: Calls at a worker's start wait for its session, however slow the machine is.
-CONSTANTS = json.dumps({"link.SESSION_WAIT_S": 60, "worker.session.SESSION_WAIT_S": 60})
+CONSTANTS = json.dumps({"cluster.link.SESSION_WAIT_S": 60, "worker.session.SESSION_WAIT_S": 60})
 
 
 @dataclass(frozen=True)

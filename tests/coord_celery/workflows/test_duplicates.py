@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 from celery import chord
-from coord_celery.stamps import RECEIPT_STAMP
+from coord_celery.messages.stamps import RECEIPT_STAMP
 from coord_celery.workflows import duplicates, pending
 
 from coord_core import errors

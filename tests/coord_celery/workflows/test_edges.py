@@ -7,7 +7,7 @@ from celery.exceptions import ChordError, TimeLimitExceeded, WorkerLostError
 from celery.worker import state
 from celery.worker.control import Panel
 from coord_celery.adapter.revoking import wrap_received_commands
-from coord_celery.revoked import record_received
+from coord_celery.cluster.revoked import record_received
 from coord_celery.workflows import pending
 
 from tests.coord_celery.queued import worker_request

@@ -11,7 +11,7 @@ import random
 import pytest
 from celery import chain, chord, group
 from coord_celery import singleton_workflow
-from coord_celery.messages import turn_keys
+from coord_celery.messages.headers import turn_keys
 
 from tests.coord_celery.queued import lock_of, parked
 from tests.support.waiting import until

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from celery import group
 from coord_celery import LockLost, check_workflow, singleton_task
-from coord_celery.stamps import RECEIPT_STAMP, RUN_STAMP, WorkflowRun
+from coord_celery.messages.stamps import RECEIPT_STAMP, RUN_STAMP, WorkflowRun
 from coord_celery.workflows import holding, pending
 
 import coord_core

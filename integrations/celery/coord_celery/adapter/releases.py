@@ -73,7 +73,7 @@ OF_BEATS_WITH_REDIS = (
     "kombu.transport.redis:Channel.global_keyprefix",
     "kombu.transport.redis:Channel.pool",
 )
-#: A worker needs these if its broker is Redis.  `redis_support.py` checks those that it can do without.
+#: A worker needs these if its broker is Redis.  `brokers/redis/support.py` checks those that it can do without.
 OF_WORKERS_WITH_REDIS = (
     *OF_BEATS_WITH_REDIS,
     "kombu.transport.redis:Channel._get_pool",

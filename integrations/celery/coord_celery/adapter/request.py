@@ -28,8 +28,8 @@ from celery.exceptions import Ignore, Reject, Retry, Terminated, TimeLimitExceed
 from celery.utils.imports import symbol_by_name
 from celery.worker import state as worker_state
 
-from coord_celery.adapter.redis_faults import has_redis_failed_task
 from coord_celery.adapter.tracer import Stop, attached_to, stop_in
+from coord_celery.brokers.redis.adapter.faults import has_redis_failed_task
 
 logger = logging.getLogger("coord.celery")
 

@@ -11,8 +11,8 @@ from celery.utils.imports import symbol_by_name
 from celery.worker import control as worker_control
 from celery.worker import state as worker_state
 
-from coord_celery.adapter.rabbitmq_confirms import control_without_confirmations
 from coord_celery.adapter.wrapping import method_of_class
+from coord_celery.brokers.rabbitmq.adapter.confirms import control_without_confirmations
 
 
 class OnRevoke(Protocol):

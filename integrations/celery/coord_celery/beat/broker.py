@@ -14,12 +14,12 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
-from coord_celery import connections
 from coord_celery.adapter.broker_errors import is_denied, is_queue_down
-from coord_celery.adapter.rabbitmq_alarms import AlarmWait
-from coord_celery.adapter.redis_sentinel import MasterCheck
 from coord_celery.beat.published_once import PublishedOnce
 from coord_celery.beat.settings import BeatSettings
+from coord_celery.brokers import connections
+from coord_celery.brokers.rabbitmq.adapter.alarms import AlarmWait
+from coord_celery.brokers.redis.adapter.sentinel import MasterCheck
 from coord_celery.errors import DuplicateTask
 from coord_core import errors
 

@@ -16,8 +16,8 @@ import threading
 from collections.abc import Callable, Iterator
 
 from coord_celery.beat.settings import BeatSettings
-from coord_celery.project import Project
-from coord_celery.setting_names import with_real_names
+from coord_celery.config.project import Project
+from coord_celery.config.setting_names import with_real_names
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import AsyncClient, Candidacy, Client, errors
 from coord_core.client.for_plugins import gather

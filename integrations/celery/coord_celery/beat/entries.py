@@ -23,8 +23,8 @@ from coord_celery.beat.rules import describe, detail_of, in_zone, rule_of, sched
 from coord_celery.beat.settings import BeatSettings, catch_up_error
 from coord_celery.beat.sharded_map import Row, ShardedMap, from_json, to_json
 from coord_celery.beat.stored_progress import StoredProgress
-from coord_celery.setting_names import with_real_names
-from coord_celery.signing import Keyring
+from coord_celery.config.setting_names import with_real_names
+from coord_celery.messages.signing import Keyring
 from coord_core import Client, errors
 
 logger = logging.getLogger("coord.celery")

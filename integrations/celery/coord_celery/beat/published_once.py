@@ -16,9 +16,9 @@ import logging
 from typing import Any
 from uuid import uuid4
 
-from coord_celery.adapter.redis_unacked import key_prefix
-from coord_celery.adapter.redis_writing import write_messages_with
-from coord_celery.messages import DUE_HEADER
+from coord_celery.brokers.redis.adapter.unacked import key_prefix
+from coord_celery.brokers.redis.adapter.writing import write_messages_with
+from coord_celery.messages.headers import DUE_HEADER
 from coord_core import errors
 
 logger = logging.getLogger("coord.celery")

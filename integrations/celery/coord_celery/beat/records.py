@@ -1,7 +1,7 @@
 """Reads what the cluster stores for beats, and signs added entries.
 
-An entry says which task runs with which arguments, so it is signed (`signing.py`).  Whether it is enabled is not signed, because
-`disable` also works for entries of `beat_schedule`.
+An entry says which task runs with which arguments, so it is signed (`messages/signing.py`).  Whether it is enabled is not signed,
+because `disable` also works for entries of `beat_schedule`.
 """
 
 import logging
@@ -13,8 +13,8 @@ import msgspec
 from coord_celery.beat.due_times import EntryProgress, Moment
 from coord_celery.beat.settings import BeatSettings, catch_up_error
 from coord_celery.beat.sharded_map import Row, to_json
-from coord_celery.signing import Keyring
-from coord_celery.task_message import CeleryHeaders
+from coord_celery.messages.signing import Keyring
+from coord_celery.messages.task_message import CeleryHeaders
 
 logger = logging.getLogger("coord.celery")
 

@@ -26,8 +26,8 @@ from coord_celery.beat.run_now import requests_in, requests_path
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
 from coord_celery.errors import DuplicateTask
-from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, MESSAGE_ID_HEADER, SCHEDULE_HEADER
-from coord_celery.signing import Keyring, KeysUnusable, warn_of_unsigned
+from coord_celery.messages.headers import DUE_HEADER, ENTRY_HEADER, MESSAGE_ID_HEADER, SCHEDULE_HEADER
+from coord_celery.messages.signing import Keyring, KeysUnusable, warn_of_unsigned
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import errors
 

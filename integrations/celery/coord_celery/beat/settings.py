@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from celery import Celery
 
 from coord_celery.beat.due_times import CATCH_UP
-from coord_celery.project import Project
-from coord_celery.setting_names import misconfigured
-from coord_celery.settings import Settings
+from coord_celery.config.project import Project
+from coord_celery.config.setting_names import misconfigured
+from coord_celery.config.settings import Settings
 from coord_core.client.url import ClientUrl
 
 

@@ -14,7 +14,7 @@ from coord_celery.beat.rules import schedule_of
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.commands.table import table
 from coord_celery.commands.tasks import ask
-from coord_celery.monitoring.schedules import run_now
+from coord_celery.watching.monitoring.schedules import run_now
 from coord_core.text import escaped
 
 _COLUMNS = ("name", "task", "schedule", "enabled", "runs", "last_due", "next_due")

@@ -3,8 +3,8 @@
 import click
 from celery import Celery
 
+from coord_celery.cluster.paths import shared_path
 from coord_celery.definition.limit import Limit, limits_of
-from coord_celery.paths import shared_path
 from coord_core.cli.durations import DURATION, show_duration
 from coord_core.text import escaped
 

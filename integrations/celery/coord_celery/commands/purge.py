@@ -14,12 +14,12 @@ from itertools import takewhile
 import click
 from celery import Celery
 
+from coord_celery.cluster.paths import is_spare
 from coord_celery.commands.pause import find_limit
 from coord_celery.commands.purged_calls import Purger
 from coord_celery.commands.table import table
-from coord_celery.paths import is_spare
-from coord_celery.reports.queues import declared_queues
 from coord_celery.waiting.purge import Backlog, Selection, WaitingCall, limits_by_task
+from coord_celery.watching.reports.queues import declared_queues
 from coord_core.protocol.parking import PIECES_PURGED_MAX
 from coord_core.text import escaped, plural
 

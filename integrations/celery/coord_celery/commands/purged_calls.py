@@ -13,20 +13,20 @@ from celery.events import Event as new_event
 from celery.exceptions import TaskRevokedError
 
 from coord_celery.adapter.app import sends_events
-from coord_celery.copies import SENT_AGAIN_S, run_record_path
-from coord_celery.events.observer import Observer
+from coord_celery.cluster.paths import is_spare
 from coord_celery.events.records import TaskDelivery, encode, identify, in_batches
 from coord_celery.events.settings import EventsSettings
-from coord_celery.messages import HELD_HEADER, Reservation, WindowHeader, may_share_id, message_id_of, random_id
-from coord_celery.paths import is_spare
-from coord_celery.reports.activity import Activity
-from coord_celery.reports.outcomes import Batch
+from coord_celery.messages.copies import SENT_AGAIN_S, run_record_path
+from coord_celery.messages.headers import HELD_HEADER, Reservation, WindowHeader, may_share_id, message_id_of, random_id
+from coord_celery.messages.stamps import STEP_STAMP, WorkflowRun, stamp_in
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon_reservation
 from coord_celery.running.results import is_readable
-from coord_celery.stamps import STEP_STAMP, WorkflowRun, stamp_in
 from coord_celery.waiting.parking import WAITING
 from coord_celery.waiting.purge import Holders, WaitingCall, request_of
+from coord_celery.watching.observer import Observer
+from coord_celery.watching.reports.activity import Activity
+from coord_celery.watching.reports.outcomes import Batch
 from coord_celery.workflows import calls as workflow_calls
 from coord_celery.workflows import failures, pending
 from coord_core import Client, errors

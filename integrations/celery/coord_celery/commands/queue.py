@@ -7,10 +7,10 @@ from contextlib import aclosing
 import click
 from celery import Celery
 
+from coord_celery.cluster.paths import reservation_path, reservations_prefix
 from coord_celery.commands.table import table
 from coord_celery.commands.tasks import ask
-from coord_celery.monitoring.snapshot import Reserved, clear_reservation, reserved_keys
-from coord_celery.paths import reservation_path, reservations_prefix
+from coord_celery.watching.monitoring.snapshot import Reserved, clear_reservation, reserved_keys
 from coord_core import AsyncClient
 from coord_core.cli.durations import show_duration
 from coord_core.text import plural

@@ -10,15 +10,15 @@ import msgspec
 from celery import Celery
 
 from coord_celery.beat.settings import BeatSettings
+from coord_celery.cluster.paths import name_of_app
 from coord_celery.commands.table import table
-from coord_celery.monitoring import room
-from coord_celery.monitoring.monitor import Monitor, Overview, matching
-from coord_celery.monitoring.problem import LEVELS, sentences, without_repeated_advice
-from coord_celery.monitoring.projects import Projects
-from coord_celery.monitoring.task_info import State, TaskInfo
-from coord_celery.paths import name_of_app
-from coord_celery.reports.queues import AppReport, measure_once
 from coord_celery.reservations.read_first import without_errors
+from coord_celery.watching.monitoring import room
+from coord_celery.watching.monitoring.monitor import Monitor, Overview, matching
+from coord_celery.watching.monitoring.problem import LEVELS, sentences, without_repeated_advice
+from coord_celery.watching.monitoring.projects import Projects
+from coord_celery.watching.monitoring.task_info import State, TaskInfo
+from coord_celery.watching.reports.queues import AppReport, measure_once
 from coord_core import AsyncClient
 from coord_core.client.for_plugins import gather
 from coord_core.text import escaped, show_duration

@@ -31,11 +31,11 @@ from celery.utils.imports import symbol_by_name
 from kombu import serialization
 
 from coord_celery.adapter.task import as_sent
+from coord_celery.config.setting_names import misconfigured
 from coord_celery.definition.hashed_keys import SECRET_NAMES, hashed
 from coord_celery.definition.parameters import Default, Given, Parameters, Places, Source, value_of
 from coord_celery.definition.values import text_of, without_process_details
-from coord_celery.messages import MESSAGE_ID_HEADER, TENANT_HEADER
-from coord_celery.setting_names import misconfigured
+from coord_celery.messages.headers import MESSAGE_ID_HEADER, TENANT_HEADER
 from coord_core.system.signatures import read_signature
 
 logger = logging.getLogger("coord.celery")

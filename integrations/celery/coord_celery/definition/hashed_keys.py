@@ -13,7 +13,7 @@ from typing import Any
 
 from celery import Celery
 
-from coord_celery.setting_names import misconfigured, real_name
+from coord_celery.config.setting_names import misconfigured, real_name
 
 logger = logging.getLogger("coord.celery")
 

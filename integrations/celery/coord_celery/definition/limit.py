@@ -20,11 +20,11 @@ from celery import Celery, current_app, current_task
 from celery.exceptions import ImproperlyConfigured
 from celery.utils.time import rate
 
+from coord_celery.cluster.paths import NAME_BYTES_MAX, shared_path
+from coord_celery.config.setting_names import misconfigured
 from coord_celery.definition.call_key import KeyFunction, template_fields
 from coord_celery.definition.hashed_keys import hashed
 from coord_celery.errors import CoordUnavailable
-from coord_celery.paths import NAME_BYTES_MAX, shared_path
-from coord_celery.setting_names import misconfigured
 from coord_core import errors
 from coord_core.client import arguments
 from coord_core.client.jobs import Jobs

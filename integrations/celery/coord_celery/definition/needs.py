@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from coord_celery.cluster.paths import queue_key, rate_path, shared_path, shared_rate_path
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.options import GuardOptions
-from coord_celery.paths import queue_key, rate_path, shared_path, shared_rate_path
 from coord_core.client.jobs import rate_need
 from coord_core.protocol.jobs import LOCK, PERMITS, RATE, Need
 from coord_core.protocol.parking import GRACE_MS_DEFAULT, GRACE_MS_MAX

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from coord_celery.cluster.paths import lock_path, permits_path
 from coord_celery.definition.call_key import KeyFunction, template_fields
 from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, returned_rate, starts_a_second
-from coord_celery.paths import lock_path, permits_path
 from coord_core.client import arguments
 from coord_core.protocol.locks import CLOSED_MS_MAX
 from coord_core.protocol.parking import WAITING_MAX

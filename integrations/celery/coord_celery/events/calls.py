@@ -21,9 +21,9 @@ from weakref import WeakSet
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from coord_celery.cluster.link import AppLink, ProcessConnection, Role
 from coord_celery.events.details import DUPLICATE, LOGGED, LOGS_TOPIC, SENT, SENT_TOPIC, Details
 from coord_celery.events.records import Event, encode, identify, in_batches
-from coord_celery.link import AppLink, ProcessConnection, Role
 from coord_core import errors
 from coord_core.system import forks
 from coord_core.system.greenlets import RLock, SimpleQueue, Thread, start_thread

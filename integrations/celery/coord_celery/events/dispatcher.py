@@ -11,7 +11,7 @@ from typing import Any
 from celery.events import dispatcher, event
 from celery.utils.time import utcoffset
 
-from coord_celery.adapter.rabbitmq_confirms import events_without_confirmations, is_dispatcher_of_worker
+from coord_celery.brokers.rabbitmq.adapter.confirms import events_without_confirmations, is_dispatcher_of_worker
 from coord_celery.events.recorder import Recorder
 from coord_celery.events.records import TaskDelivery, unregistered_name
 

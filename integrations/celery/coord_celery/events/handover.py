@@ -1,7 +1,7 @@
 """Hands events to the broker if a worker shuts down before it could publish them.
 
 They travel as calls of the task `EVENTS_TASK`, in a queue that the worker has consumed.  So they need no queue, connection or
-permission of their own.  The worker that gets such a call publishes its events (`coord_celery/events_task.py`).
+permission of their own.  The worker that gets such a call publishes its events (`coord_celery/tasks/events_task.py`).
 """
 
 import base64
@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from celery import Celery
 from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE
 
-from coord_celery import connections
+from coord_celery.brokers import connections
+from coord_celery.cluster.paths import EVENTS_TASK
 from coord_celery.events.records import encode
-from coord_celery.paths import EVENTS_TASK
 from coord_core import OutgoingMessage
 from coord_core.text import plural
 

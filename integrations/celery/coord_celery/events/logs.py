@@ -17,9 +17,9 @@ from types import FunctionType, MethodType
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
+from coord_celery.cluster.link import Role
 from coord_celery.events.calls import LogSource, calls
-from coord_celery.link import Role
-from coord_celery.reports.outcomes import TEXT_MAX, text_of
+from coord_celery.watching.reports.outcomes import TEXT_MAX, text_of
 
 #: The plugin's own messages, failures of tasks and their processes, the output of `print`, and Python's warnings.
 _IGNORED_LOGGERS = re.compile(r"(coord|multiprocessing|celery\.app\.trace|celery\.redirected|py\.warnings)(\.|$)")

@@ -20,15 +20,15 @@ from celery.events import Event as new_event
 from celery.utils.saferepr import saferepr
 from msgspec.structs import replace
 
-from coord_celery.copies import is_redelivered
+from coord_celery.cluster.paths import WORKFLOW_TASK, resource_at
+from coord_celery.config.setting_names import with_real_names
 from coord_celery.events.buffer import Buffer, Gap, Item
 from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
 from coord_celery.events.settings import EventsSettings
-from coord_celery.messages import ENTRY_HEADER, SENT_HEADER, Reservation, WindowHeader
-from coord_celery.paths import WORKFLOW_TASK, resource_at
-from coord_celery.setting_names import with_real_names
-from coord_celery.stamps import call_in
+from coord_celery.messages.copies import is_redelivered
+from coord_celery.messages.headers import ENTRY_HEADER, SENT_HEADER, Reservation, WindowHeader
+from coord_celery.messages.stamps import call_in
 from coord_core import AsyncClient, OutgoingMessage, errors
 from coord_core.system.greenlets import Hub, Thread, current_hub, start_thread
 from coord_core.system.thread_loop import new_loop

@@ -1,4 +1,4 @@
-"""The settings for events.  They are read like the plugin's other settings (`coord_celery.settings`).
+"""The settings for events.  They are read like the plugin's other settings (`coord_celery.config.settings`).
 
 coord_events_topic        path of the topic; without it nothing is recorded
 coord_events_durability   "async" (default) or "sync": see `RecordedRequest`
@@ -12,7 +12,7 @@ from typing import Any
 
 from celery import Celery
 
-from coord_celery.setting_names import misconfigured
+from coord_celery.config.setting_names import misconfigured
 
 BUFFER = 10_000
 _DURABILITIES = ("async", "sync")

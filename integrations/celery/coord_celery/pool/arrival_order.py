@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
-from coord_celery.messages import PARKED_HEADER, TICKET
+from coord_celery.messages.headers import PARKED_HEADER, TICKET
 from coord_celery.pool.shared_state import STATE_VARIABLE
 
 #: Timeouts for waiting for an earlier task, in seconds.  `ARRIVAL_S` limits the wait until that task writes its key, in case Celery

@@ -174,7 +174,7 @@ def process_started(pid: int) -> int:
 
 
 class Renewals:
-    """Whether the worker has kept its connection to the broker, and has renewed the lease on its messages in time (`redelivery/`).
+    """Whether the worker has kept its connection to the broker, and has renewed the lease on its messages in time.
 
     Times are those of `time.time`, like a message's time of receipt.
     """

@@ -4,7 +4,7 @@ A call of a singleton task takes these steps from `delay()` to the broker, all i
 
     enter      `GuardedTask.apply_async` (`tasks/task.py`) calls Celery's, which checks the arguments and calls `app.send_task`.
                `init_app` has wrapped that method, so the call passes `callbacks.send_task` and reaches `publish.send_call`
-    prepare    `publish.prepare_or_send` gives the call a task id and headers (`messages.py`), and calculates its key
+    prepare    `publish.prepare_or_send` gives the call a task id and headers (`messages/headers.py`), and calculates its key
     reserve    `publish.reserve_and_send` writes the task id into the key's reservation in the cluster (`reservations/`).  If a
                queued or running task has the key and will serve the call, the call is a duplicate, and `on_duplicate` decides
     send       otherwise Celery's own `send_task` publishes the message, with a header that names the reservation.  If the broker

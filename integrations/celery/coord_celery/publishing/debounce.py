@@ -17,16 +17,16 @@ from typing import Any
 from kombu.utils.uuid import uuid
 from msgspec.structs import replace
 
+from coord_celery.cluster.paths import project_path, windows_path
+from coord_celery.cluster.revoked import is_revoked
+from coord_celery.config.project import Project
 from coord_celery.errors import no_room, not_sent
-from coord_celery.messages import ENTRY_HEADER, GIVEN_ID_HEADER, MESSAGE_ID_HEADER, WINDOW_HEADER, WindowHeader, random_id
-from coord_celery.paths import project_path, windows_path
-from coord_celery.project import Project
+from coord_celery.messages.headers import ENTRY_HEADER, GIVEN_ID_HEADER, MESSAGE_ID_HEADER, WINDOW_HEADER, WindowHeader, random_id
+from coord_celery.messages.task_message import delay_s
 from coord_celery.publishing.ended import has_ended
 from coord_celery.publishing.singleton import Singleton
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.windows import WINDOWS_MAX, Window, Windows
-from coord_celery.revoked import is_revoked
-from coord_celery.task_message import delay_s
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import errors
 

@@ -5,7 +5,7 @@ import logging
 
 from celery import Task
 
-from coord_celery.messages import FOLLOWS_HEADER
+from coord_celery.messages.headers import FOLLOWS_HEADER
 from coord_celery.running.run_state import Run
 
 logger = logging.getLogger("coord.celery")

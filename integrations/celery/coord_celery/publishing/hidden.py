@@ -10,10 +10,10 @@ from typing import Any
 
 from celery.exceptions import ImproperlyConfigured
 
-from coord_celery.cleanup import cleanup
+from coord_celery.cluster.cleanup import cleanup
+from coord_celery.cluster.link import AppLink
+from coord_celery.cluster.paths import hidden_path
 from coord_celery.definition.parameters import Default, value_of
-from coord_celery.link import AppLink
-from coord_celery.paths import hidden_path
 from coord_core import errors
 
 #: Maximum number of names for each task and process.

@@ -19,11 +19,11 @@ from celery import Task
 from celery.canvas import Signature
 
 from coord_celery.adapter.sending import is_outermost
-from coord_celery.cleanup import cleanup
+from coord_celery.cluster.cleanup import cleanup
+from coord_celery.cluster.link import AppLink
+from coord_celery.cluster.paths import singleton_paths
 from coord_celery.errors import CoordUnavailable, DuplicateTask
-from coord_celery.link import AppLink
-from coord_celery.messages import Reservation
-from coord_celery.paths import singleton_paths
+from coord_celery.messages.headers import Reservation
 from coord_celery.publishing.outage import limited_wait
 from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, is_in_apply_async, reserve_and_send, should_reserve
 from coord_celery.reservations import read_first

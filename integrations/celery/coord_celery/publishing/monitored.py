@@ -16,7 +16,7 @@ from celery import Task
 from kombu.utils.uuid import uuid
 
 from coord_celery.adapter.signals import is_success_handled
-from coord_celery.messages import BEAT_HEADERS, DUPLICATE_HEADER, MESSAGE_ID_HEADER, random_id
+from coord_celery.messages.headers import BEAT_HEADERS, DUPLICATE_HEADER, MESSAGE_ID_HEADER, random_id
 
 #: True in the thread that runs a beat.
 is_in_beat = ContextVar("is_in_beat", default=False)

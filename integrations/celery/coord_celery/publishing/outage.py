@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from functools import partial
 from weakref import WeakKeyDictionary
 
-from coord_celery.link import AppLink, ProcessConnection
-from coord_celery.paths import OUTAGE_PATH
+from coord_celery.cluster.link import AppLink, ProcessConnection
+from coord_celery.cluster.paths import OUTAGE_PATH
 from coord_core import errors
 from coord_core.client.for_plugins import WaitLimit
 from coord_core.system.clocks import clock

@@ -35,12 +35,15 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.uuid import uuid
 
 from coord_celery.adapter.sending import Send
+from coord_celery.cluster.link import AppLink, ProcessConnection
+from coord_celery.cluster.paths import reservation_path, singleton_paths
+from coord_celery.cluster.revoked import record_path, will_not_serve
+from coord_celery.config.project import Project
 from coord_celery.definition.call_key import key_of_message, set_tenant_header, warn_of_guessed_key
 from coord_celery.definition.hashed_keys import hides_key, warn_of_hidden_arguments
 from coord_celery.errors import DuplicateTask, no_room, not_sent
 from coord_celery.events.calls import calls
-from coord_celery.link import AppLink, ProcessConnection
-from coord_celery.messages import (
+from coord_celery.messages.headers import (
     CALL_TIME_HEADER,
     CONDITION_HEADER,
     ENTRY_HEADER,
@@ -52,8 +55,6 @@ from coord_celery.messages import (
     fresh_headers,
     message_id_of,
 )
-from coord_celery.paths import reservation_path, singleton_paths
-from coord_celery.project import Project
 from coord_celery.publishing import debounce
 from coord_celery.publishing.ended import has_ended
 from coord_celery.publishing.from_tasks import headers_from_caller
@@ -76,7 +77,6 @@ from coord_celery.reservations.reservation import (
     withdraw_task,
     withdraw_task_later,
 )
-from coord_celery.revoked import record_path, will_not_serve
 from coord_celery.running import ending
 from coord_celery.running.results import is_readable
 from coord_celery.throttled_log import ThrottledLog

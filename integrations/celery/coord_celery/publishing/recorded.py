@@ -9,9 +9,9 @@ from celery.exceptions import ImproperlyConfigured, SoftTimeLimitExceeded
 
 from coord_celery.adapter.app import has_task, sends_events
 from coord_celery.adapter.sending import Send
+from coord_celery.cluster.link import Role
 from coord_celery.events.calls import Route, calls
-from coord_celery.link import Role
-from coord_celery.messages import SENT_HEADER, WINDOW_HEADER
+from coord_celery.messages.headers import SENT_HEADER, WINDOW_HEADER
 from coord_core import errors
 
 

@@ -9,8 +9,9 @@ runs:
     3. publisher    sends the task with the resent id
     4. worker       with the first message: gets no lock if there is a record.  Then it uses the resent id, too
 
-So a task whose first message has started is not sent again, and otherwise the messages are copies (`copies.py`).  The record alone
-stops no message.  If the publisher dies between two steps, the first message still runs, and a later call sends the task again.
+So a task whose first message has started is not sent again, and otherwise the messages are copies (`messages/copies.py`).  The
+record alone stops no message.  If the publisher dies between two steps, the first message still runs, and a later call sends the
+task again.
 
 The *resent id* is the first message's id with a suffix (`messages.resent_id`).  Each further message of the task
 has the resent id, too.
@@ -29,8 +30,8 @@ from typing import Any
 
 from celery.backends.rpc import RPCBackend
 
-from coord_celery.copies import SENT_AGAIN, SENT_AGAIN_S, run_record_path
-from coord_celery.messages import DUE_HEADER, MESSAGE_ID_HEADER, RESERVATION_HEADER, Reservation, resent_id
+from coord_celery.messages.copies import SENT_AGAIN, SENT_AGAIN_S, run_record_path
+from coord_celery.messages.headers import DUE_HEADER, MESSAGE_ID_HEADER, RESERVATION_HEADER, Reservation, resent_id
 from coord_celery.publishing.singleton import Singleton
 from coord_celery.reservations.reservation import KeyReserved, KeyTaken, QueuedTask, restore
 from coord_core import errors

@@ -5,18 +5,18 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
 
+from coord_celery.cluster.paths import is_spare, project_path, queue_key, singleton_paths, task_ids_of
+from coord_celery.cluster.revoked import is_revoked
+from coord_celery.config.project import Project
 from coord_celery.definition.call_key import as_received, key_of_message, set_tenant_header
 from coord_celery.definition.needs import Use, demand_of
 from coord_celery.definition.options import names_in_key
 from coord_celery.definition.parameters import Given
 from coord_celery.errors import CoordUnavailable
-from coord_celery.paths import is_spare, project_path, queue_key, singleton_paths, task_ids_of
-from coord_celery.project import Project
 from coord_celery.publishing.debounce import find_windows
 from coord_celery.publishing.singleton import Singleton
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.reservation import QueuedTask
-from coord_celery.revoked import is_revoked
 from coord_celery.waiting.parking import parking_path
 from coord_core import Client, errors
 from coord_core.protocol.parking import PIECES_NAMED_MAX

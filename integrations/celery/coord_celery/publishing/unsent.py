@@ -12,7 +12,7 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 
-from coord_celery.cleanup import CleanupThread
+from coord_celery.cluster.cleanup import CleanupThread
 from coord_celery.reservations import replies
 from coord_celery.reservations.reservation import QueuedTask
 from coord_core import errors

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from coord_celery.messages import CALL_TIME_HEADER
+from coord_celery.messages.headers import CALL_TIME_HEADER
 from coord_core.protocol.base import Moment
 from coord_core.protocol.jobs import MOMENTS_MAX, SKEW_US_MAX
 from coord_core.system.clocks import boot_id, clock_ns

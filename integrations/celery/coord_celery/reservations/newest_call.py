@@ -12,7 +12,7 @@ import time
 import msgspec
 from msgspec.structs import replace
 
-from coord_celery.paths import newest_call_path
+from coord_celery.cluster.paths import newest_call_path
 from coord_celery.reservations.reservation import CLOCKS_S
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import Client, Versioned, errors

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from coord_celery.revoked import record_path
+from coord_celery.cluster.revoked import record_path
 from coord_core import AsyncClient, Client, Versioned
 from coord_core.client.for_plugins import core_of, gather
 from coord_core.protocol.locks import LockInfo, LockState

@@ -17,7 +17,7 @@ from celery import Task
 from celery.app.task import Context
 from celery.backends.rpc import RPCBackend
 
-from coord_celery.paths import replies_path
+from coord_celery.cluster.paths import replies_path
 
 logger = logging.getLogger("coord.celery")
 

@@ -15,11 +15,11 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from coord_celery.cleanup import cleanup
-from coord_celery.link import AppLink
-from coord_celery.messages import Condition, Reservation, is_resent_id
-from coord_celery.paths import project_path
-from coord_celery.project import Project
+from coord_celery.cluster.cleanup import cleanup
+from coord_celery.cluster.link import AppLink
+from coord_celery.cluster.paths import project_path
+from coord_celery.config.project import Project
+from coord_celery.messages.headers import Condition, Reservation, is_resent_id
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.stand_in import SilentHolder
 from coord_core import Client, Owner, Versioned, errors
@@ -55,7 +55,7 @@ class QueuedTask:
     until: float = 0
     #: The tasks that this one is replacing, until its message is sent.  They can still run, because this publish may fail.
     instead_of: tuple[str, ...] = ()
-    #: The id of the task's message, which all copies of the message share (`copies.py`).
+    #: The id of the task's message, which all copies of the message share (`messages/copies.py`).
     message_id: str = ""
     #: Whether a newer call can replace the task.
     is_replaceable: bool = False

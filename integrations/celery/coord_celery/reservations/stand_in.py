@@ -10,7 +10,7 @@ Rule: other calls are duplicates of a stand-in only while the holder that it sta
 from dataclasses import dataclass
 from typing import Any
 
-from coord_celery.messages import JOINED_HEADER, STAND_IN_HEADER
+from coord_celery.messages.headers import JOINED_HEADER, STAND_IN_HEADER
 from coord_core.protocol.locks import LastHolder, LockState
 
 

@@ -19,8 +19,8 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from coord_celery.link import AppLink
-from coord_celery.messages import WindowHeader
+from coord_celery.cluster.link import AppLink
+from coord_celery.messages.headers import WindowHeader
 
 #: Maximum number of debounce windows of a key.  Beyond that, calls join the last window, even if it is closed to new calls.
 WINDOWS_MAX = 8

@@ -17,9 +17,12 @@ from typing import cast
 from celery.exceptions import Ignore, Retry
 
 from coord_celery.adapter.request import Revoked
-from coord_celery.copies import is_delivered_again, is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
+from coord_celery.cluster.paths import WORKFLOW_TASK, is_spare, task_ids_of
+from coord_celery.cluster.revoked import is_revoked
+from coord_celery.config.project import Project
 from coord_celery.errors import CoordUnavailable, SingletonConflict
-from coord_celery.messages import (
+from coord_celery.messages.copies import is_delivered_again, is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
+from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
     CONDITION_HEADER,
     DEADLINE_HEADER,
@@ -31,10 +34,8 @@ from coord_celery.messages import (
     message_id_of,
     turn_keys,
 )
-from coord_celery.paths import WORKFLOW_TASK, is_spare, task_ids_of
+from coord_celery.messages.stamps import WorkflowRun, stamp_in
 from coord_celery.pool import arrival_order, time_limits
-from coord_celery.project import Project
-from coord_celery.revoked import is_revoked
 from coord_celery.running import debouncing, direct_calls, ending, replacing, results, standing_in, unchecked
 from coord_celery.running.decide import (
     RUN,
@@ -51,7 +52,6 @@ from coord_celery.running.decide import (
     when_queue_is_full,
 )
 from coord_celery.running.run_state import Run
-from coord_celery.stamps import WorkflowRun, stamp_in
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.waiting import parking
 from coord_core import Owner, errors

@@ -15,9 +15,9 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from msgspec.structs import replace
 
-from coord_celery.copies import is_redelivered
 from coord_celery.errors import SingletonConflict
-from coord_celery.messages import WindowHeader, message_id_of
+from coord_celery.messages.copies import is_redelivered
+from coord_celery.messages.headers import WindowHeader, message_id_of
 from coord_celery.reservations import windows
 from coord_celery.reservations.windows import Window, Windows
 from coord_celery.running.decide import Action, Outcome, fail, requeue, skip

@@ -152,7 +152,7 @@ class Blocker:
     holder: str | None = None
     #: Whether a holder has finished its work.
     is_ending: bool = False
-    #: Whether the holder belongs to another project (`project.py`), and so is no duplicate.
+    #: Whether the holder belongs to another project (`config/project.py`), and so is no duplicate.
     is_foreign: bool = False
     #: Whether that project's app has the same name as ours, so that the tasks of both wait in one queue.
     shares_queue: bool = False

@@ -11,8 +11,8 @@ import time
 from collections.abc import Sequence
 from fractions import Fraction
 
+from coord_celery.config.project import Project
 from coord_celery.errors import SingletonConflict
-from coord_celery.project import Project
 from coord_celery.running import ending
 from coord_celery.running.decide import RUN, Outcome, fail, skip, timed_out
 from coord_celery.running.run_state import Phase, Run

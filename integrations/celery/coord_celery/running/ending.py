@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from celery import states
 
-from coord_celery.revoked import is_terminated
+from coord_celery.cluster.revoked import is_terminated
 from coord_celery.running.results import has_followers, stored_state
 from coord_celery.running.run_state import Phase, Run
 from coord_core import errors

@@ -13,10 +13,12 @@ from typing import Any, NoReturn
 from celery import states
 from celery.exceptions import Reject
 
-from coord_celery import connections
-from coord_celery.adapter.redis_faults import may_be_error_of_broker
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
-from coord_celery.copies import (
+from coord_celery.brokers import connections
+from coord_celery.brokers.redis.adapter.faults import may_be_error_of_broker
+from coord_celery.cluster.paths import reservation_path
+from coord_celery.errors import CoordUnavailable, SingletonConflict
+from coord_celery.messages.copies import (
     held_long_s,
     is_delivered_again,
     may_have_lost_connection,
@@ -25,8 +27,7 @@ from coord_celery.copies import (
     run_record_path,
     was_worker_cut_off,
 )
-from coord_celery.errors import CoordUnavailable, SingletonConflict
-from coord_celery.messages import (
+from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
     FUNCTION_ERRORS_HEADER,
     Condition,
@@ -35,7 +36,7 @@ from coord_celery.messages import (
     message_id_of,
     turn_keys,
 )
-from coord_celery.paths import reservation_path
+from coord_celery.messages.task_message import TaskMessage, publish_again
 from coord_celery.pool import arrival_order
 from coord_celery.pool.deferred_acks import is_unacknowledged
 from coord_celery.reservations import replies, windows
@@ -43,7 +44,6 @@ from coord_celery.reservations.reservation import abandon, now_or_later, withdra
 from coord_celery.running import interruptions, results, retaking, unchecked
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
-from coord_celery.task_message import TaskMessage, publish_again
 from coord_celery.waiting import parking
 from coord_core import errors
 from coord_core.client.for_plugins import WaitLimit

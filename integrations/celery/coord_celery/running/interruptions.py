@@ -20,8 +20,8 @@ from celery import Task, states
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 
 from coord_celery.adapter.tracer import Tracer, raised_in
+from coord_celery.cluster.link import PoolChildConnection, ProcessConnection
 from coord_celery.errors import LockLost
-from coord_celery.link import PoolChildConnection, ProcessConnection
 from coord_celery.pool import programs
 from coord_celery.pool.shared_state import Progress, Slot
 from coord_celery.pool.stoppable import Stopped, close_entered, raise_if_stopped

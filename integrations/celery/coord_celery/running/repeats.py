@@ -4,8 +4,8 @@ The worker's main process does that in every pool, when the run has ended, and i
 `retry_on_worker_lost` and `reject_on_worker_lost` add no second run.
 
 Rule: the *repeat* is a copy of the stopped run's message, like a requeue.  So only one of it and the broker's redeliveries runs
-(`copies.py`), and it waits until the lost session has given up its lock.  Only a message that may have been recorded as run
-at its start (`finish.release_at_start`) gets a new id, or its repeat would be dropped.
+(`messages/copies.py`), and it waits until the lost session has given up its lock.  Only a message that may have been recorded as
+run at its start (`finish.release_at_start`) gets a new id, or its repeat would be dropped.
 """
 
 import logging
@@ -18,11 +18,11 @@ from typing import Any
 from celery import Task, states
 from celery.exceptions import WorkerLostError
 
-from coord_celery import connections
 from coord_celery.adapter.tracer import Stop, ignores_result
-from coord_celery.copies import held_long_s
+from coord_celery.brokers import connections
 from coord_celery.events.details import Details
-from coord_celery.messages import (
+from coord_celery.messages.copies import held_long_s
+from coord_celery.messages.headers import (
     ADMISSION_HEADERS,
     ATTEMPT_HEADER,
     MESSAGE_ID_HEADER,
@@ -32,8 +32,8 @@ from coord_celery.messages import (
     random_id,
     repeats_of,
 )
+from coord_celery.messages.task_message import TaskMessage
 from coord_celery.running import results
-from coord_celery.task_message import TaskMessage
 
 logger = logging.getLogger("coord.celery")
 

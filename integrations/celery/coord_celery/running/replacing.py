@@ -21,13 +21,13 @@ import math
 import time
 from dataclasses import replace
 
-from coord_celery.copies import is_redelivered, may_be_redelivered
-from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, message_id_of
-from coord_celery.project import Project
+from coord_celery.cluster.revoked import is_revoked
+from coord_celery.config.project import Project
+from coord_celery.messages.copies import is_redelivered, may_be_redelivered
+from coord_celery.messages.headers import ATTEMPT_HEADER, Condition, Reservation, expiry_of, message_id_of
 from coord_celery.reservations import newest_call
 from coord_celery.reservations.newest_call import NewestCall
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
-from coord_celery.revoked import is_revoked
 from coord_celery.running.decide import Action, Outcome, skip
 from coord_celery.running.run_state import Run
 from coord_core import Owner

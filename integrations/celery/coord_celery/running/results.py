@@ -16,9 +16,9 @@ from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 
 from coord_celery.adapter.tracer import ignores_result
+from coord_celery.cluster.paths import reservation_path
 from coord_celery.errors import SingletonConflict, SingletonError
-from coord_celery.messages import may_share_id
-from coord_celery.paths import reservation_path
+from coord_celery.messages.headers import may_share_id
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run

@@ -18,8 +18,8 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from coord_celery.link import PoolChildConnection
-from coord_celery.messages import RECEIVED
+from coord_celery.cluster.link import PoolChildConnection
+from coord_celery.messages.headers import RECEIVED
 from coord_celery.pool.shared_state import LeaseFence, StopCause
 from coord_celery.running.run_state import Run
 from coord_celery.throttled_log import ThrottledLog

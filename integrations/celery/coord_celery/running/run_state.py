@@ -8,15 +8,16 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, ClassVar, Protocol, Self
 
-from coord_celery.copies import can_have_copies, may_have_lost_connection, message_id_to_run, message_lock_path
+from coord_celery.cluster.link import AppLink, ProcessConnection, ProducerConnection
+from coord_celery.cluster.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.definition.call_key import Keyed, PassedOn, arguments_for_key, as_received, key_of_call
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.needs import Demand, Use, demand_of
 from coord_celery.definition.options import Call, GuardOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
-from coord_celery.link import AppLink, ProcessConnection, ProducerConnection
-from coord_celery.messages import (
+from coord_celery.messages.copies import can_have_copies, may_have_lost_connection, message_id_to_run, message_lock_path
+from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
     FUNCTION_ERRORS_HEADER,
     ParkedHeader,
@@ -25,13 +26,12 @@ from coord_celery.messages import (
     message_id_of,
     repeats_of,
 )
-from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
+from coord_celery.messages.stamps import WorkflowRun, stamp_in
+from coord_celery.messages.task_message import queue_of
 from coord_celery.pool.shared_state import LeaseFence, Slot, StopCause
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.reservations.call_time import CallTime
 from coord_celery.running.decide import RUN, Action, Outcome
-from coord_celery.stamps import WorkflowRun, stamp_in
-from coord_celery.task_message import queue_of
 from coord_core import Grant, SessionView, errors
 from coord_core.client.jobs import Jobs, Part
 from coord_core.protocol.base import Moment
@@ -105,8 +105,8 @@ class Run:
     reservation: Reservation | None = None
     #: Set if the task has waited in the cluster.  Reset as soon as the message is sent again or no copy of it can run.
     parked_header: ParkedHeader | None = None
-    #: The id that the message shares with its copies (`copies.py`).  Set only if a copy may have run already.  Reset if the
-    #: cluster has recorded the id before the end of this run.
+    #: The id that the message shares with its copies (`messages/copies.py`).  Set only if a copy may have run already.  Reset if
+    #: the cluster has recorded the id before the end of this run.
     id_of_copies: str | None = None
     #: Set if the call was sent without a check for duplicates, and may be given up for another run (`unchecked.py`).
     call_time: CallTime | None = None

@@ -31,11 +31,12 @@ from celery.exceptions import ImproperlyConfigured, Reject, Retry
 
 from coord_celery.adapter.request import DELIVERY
 from coord_celery.adapter.tracer import Tracer, attach, drop_traceback_of_ignore
+from coord_celery.cluster.link import Role
+from coord_celery.config.setting_names import with_real_names
 from coord_celery.definition.call_key import PassedOn, key_of_call
 from coord_celery.definition.stacked import name_of_guarded_body
 from coord_celery.errors import LockLost
-from coord_celery.link import Role
-from coord_celery.messages import OBSERVED
+from coord_celery.messages.headers import OBSERVED
 from coord_celery.pool.shared_state import LeaseFence, Progress
 from coord_celery.pool.stoppable import Stopped
 from coord_celery.pool.visibility import hidden_pool_error
@@ -43,7 +44,6 @@ from coord_celery.pool.watchdog import LOST_SIGNAL
 from coord_celery.running import admission, direct_calls, ending, finish, interruptions, unchecked
 from coord_celery.running.decide import Action, fail
 from coord_celery.running.run_state import Guarded, Phase, Run, RunStack
-from coord_celery.setting_names import with_real_names
 from coord_core import errors
 
 logger = logging.getLogger("coord.celery")

@@ -13,7 +13,7 @@ from celery import states
 from celery.backends.base import DisabledBackend
 
 from coord_celery.errors import DuplicateTask, SingletonConflict
-from coord_celery.messages import STAND_IN_HEADER
+from coord_celery.messages.headers import STAND_IN_HEADER
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.stand_in import SilentHolder
 from coord_celery.running.decide import Action, Outcome, fail, requeue, skip

@@ -17,11 +17,11 @@ from functools import partial
 from celery import states
 from msgspec.structs import replace
 
-from coord_celery.cleanup import cleanup
+from coord_celery.cluster.cleanup import cleanup
+from coord_celery.cluster.paths import project_path, reservation_path
+from coord_celery.config.project import Project
 from coord_celery.errors import SingletonConflict
-from coord_celery.messages import CALL_TIME_HEADER, CONDITION_HEADER, RECEIVED, Reservation, message_id_of, original_id
-from coord_celery.paths import project_path, reservation_path
-from coord_celery.project import Project
+from coord_celery.messages.headers import CALL_TIME_HEADER, CONDITION_HEADER, RECEIVED, Reservation, message_id_of, original_id
 from coord_celery.reservations import call_time
 from coord_celery.reservations.call_time import CallTime
 from coord_celery.reservations.reservation import LATER_S, QueuedTask, withdraw_for_message

@@ -12,9 +12,9 @@ from celery import Celery, states
 from celery.app.task import Context
 from celery.utils.functional import maybe_list
 
-from coord_celery import revoked
-from coord_celery.cleanup import cleanup
-from coord_celery.messages import Reservation, WindowHeader, may_share_id, message_id_of, own_headers, turn_keys
+from coord_celery.cluster import revoked
+from coord_celery.cluster.cleanup import cleanup
+from coord_celery.messages.headers import Reservation, WindowHeader, may_share_id, message_id_of, own_headers, turn_keys
 from coord_celery.pool import arrival_order
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon_reservation

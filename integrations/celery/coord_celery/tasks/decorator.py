@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 from celery import Celery, Task, current_app, shared_task
 
+from coord_celery.brokers.rabbitmq.support import declared_names
 from coord_celery.definition.call_key import KeyFunction
 from coord_celery.definition.declaration import check_names, reject_unknown
 from coord_celery.definition.limit import Limit, register_limits
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
-from coord_celery.rabbitmq import declared_names
 from coord_celery.tasks.task import LimitedTask, SingletonTask
 from coord_core.client.arguments import Seconds
 

@@ -22,6 +22,7 @@ from celery import Celery, Task
 from celery.exceptions import Ignore
 
 from coord_celery.adapter.task import Arguments, as_sent, inherit_from_class_of_app, is_decorated
+from coord_celery.cluster.link import AppLink
 from coord_celery.definition.call_key import (
     KeyFunction,
     PassedOn,
@@ -41,15 +42,14 @@ from coord_celery.definition.limit import Limit
 from coord_celery.definition.models import converter_of
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
-from coord_celery.link import AppLink
-from coord_celery.messages import MONITORED_HEADER, TENANT_HEADER, WINDOW_HEADER
+from coord_celery.messages.headers import MONITORED_HEADER, TENANT_HEADER, WINDOW_HEADER
+from coord_celery.messages.task_message import queue_of
 from coord_celery.publishing.many import publish_many
 from coord_celery.publishing.monitored import is_monitored
 from coord_celery.publishing.publish import GUARDED_OPTION, is_in_apply_async
 from coord_celery.publishing.status import StatusQuery, TaskStatus
 from coord_celery.running import ending, runner
 from coord_celery.running.run_state import Guarded, Run
-from coord_celery.task_message import queue_of
 from coord_celery.tasks import hooks
 from coord_core.protocol.locks import LockParty
 

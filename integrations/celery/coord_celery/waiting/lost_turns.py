@@ -13,15 +13,15 @@ from typing import NamedTuple
 
 from celery import Celery
 
-from coord_celery import connections
-from coord_celery.adapter.rabbitmq_confirms import without_confirmations
 from coord_celery.adapter.remote_control import ask_workers
 from coord_celery.adapter.request import prefetched_here, runs_tasks
-from coord_celery.paths import is_lock_of
-from coord_celery.reports.queue_lengths import QueueLengths
-from coord_celery.reports.queues import AppReport, QueueReport, declared_queues, report_path
-from coord_celery.task_message import TaskMessage, queue_of
+from coord_celery.brokers import connections
+from coord_celery.brokers.rabbitmq.adapter.confirms import without_confirmations
+from coord_celery.cluster.paths import is_lock_of
+from coord_celery.messages.task_message import TaskMessage, queue_of
 from coord_celery.waiting.parking import parking_path, turns_by_key
+from coord_celery.watching.reports.queue_lengths import QueueLengths
+from coord_celery.watching.reports.queues import AppReport, QueueReport, declared_queues, report_path
 from coord_celery.worker.watch import Watch
 from coord_core import Client
 

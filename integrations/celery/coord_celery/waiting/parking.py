@@ -9,7 +9,7 @@ A turn grants nothing.  The task asks for its needs again, and is parked again i
 tasks behind it wait for it only for its `grace_ms`, which is short unless its options promise an order.
 
 If a process dies between two steps, the broker has the message, or the cluster, or both.  If both have it, the task may be
-delivered twice.  The second copy is dropped (`copies.py`).
+delivered twice.  The second copy is dropped (`messages/copies.py`).
 
 A *spare* is a call that was skipped because another task waits.  It is parked behind that task, as a new call without a result.
 That task removes it when it starts.  So the spare runs only if the task is revoked, expires or fails before its start.
@@ -32,9 +32,10 @@ import msgspec
 from celery import Celery, Task
 from msgspec.structs import replace
 
-from coord_celery.copies import held_long_s, is_redelivered, run_record_path
+from coord_celery.cluster.paths import lot_path, parked_id, spare_id
 from coord_celery.definition.needs import Demand
-from coord_celery.messages import (
+from coord_celery.messages.copies import held_long_s, is_redelivered, run_record_path
+from coord_celery.messages.headers import (
     GIVEN_ID_HEADER,
     JOINED_HEADER,
     LINE_HEADER,
@@ -50,9 +51,8 @@ from coord_celery.messages import (
     original_id,
     random_id,
 )
-from coord_celery.paths import lot_path, parked_id, spare_id
-from coord_celery.signing import Keyring
-from coord_celery.task_message import LOCAL_OPTIONS, CeleryHeaders, TaskMessage
+from coord_celery.messages.signing import Keyring
+from coord_celery.messages.task_message import LOCAL_OPTIONS, CeleryHeaders, TaskMessage
 from coord_core import ParkingLot, errors
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.jobs import CLAIM_MS_DEFAULT, Wait

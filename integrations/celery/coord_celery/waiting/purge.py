@@ -13,11 +13,11 @@ from celery import Celery
 from celery.app.task import Context
 from kombu import compression, serialization
 
-from coord_celery.messages import COMPRESSION_HEADER, PROJECT_HEADER, own_headers
-from coord_celery.paths import WORKFLOW_TASK, is_lock_of, limit_of_rate, project_path
-from coord_celery.project import Project
-from coord_celery.signing import Keyring
-from coord_celery.task_message import TaskMessage, queue_of
+from coord_celery.cluster.paths import WORKFLOW_TASK, is_lock_of, limit_of_rate, project_path
+from coord_celery.config.project import Project
+from coord_celery.messages.headers import COMPRESSION_HEADER, PROJECT_HEADER, own_headers
+from coord_celery.messages.signing import Keyring
+from coord_celery.messages.task_message import TaskMessage, queue_of
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path, turns_by_key
 from coord_core import Client, errors
 from coord_core.client.jobs import Jobs

@@ -13,12 +13,12 @@ from typing import Any
 
 from celery import Celery
 
-from coord_celery import connections
-from coord_celery.messages import PROJECT_HEADER
-from coord_celery.paths import app_path, listed_paths, project_path
-from coord_celery.project import Project
-from coord_celery.signing import Keyring
-from coord_celery.task_message import TaskMessage
+from coord_celery.brokers import connections
+from coord_celery.cluster.paths import app_path, listed_paths, project_path
+from coord_celery.config.project import Project
+from coord_celery.messages.headers import PROJECT_HEADER
+from coord_celery.messages.signing import Keyring
+from coord_celery.messages.task_message import TaskMessage
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
 from coord_core import Client, Piece, errors
 

@@ -5,12 +5,12 @@ from collections.abc import Callable
 from celery import Celery
 from kombu.messaging import Producer
 
-from coord_celery import connections
 from coord_celery.adapter.broker_errors import is_outage, is_permanent
-from coord_celery.adapter.rabbitmq_alarms import AlarmWait
-from coord_celery.adapter.redis_sentinel import MasterCheck
-from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
-from coord_celery.task_message import TaskMessage, top_priority
+from coord_celery.brokers import connections
+from coord_celery.brokers.rabbitmq.adapter.alarms import AlarmWait
+from coord_celery.brokers.redis.adapter.sentinel import MasterCheck
+from coord_celery.brokers.redis.adapter.writing import FrontWriter, write_messages_with
+from coord_celery.messages.task_message import TaskMessage, top_priority
 from coord_celery.waiting.parking import TaskRefused
 
 

@@ -2,12 +2,12 @@
 
 Every worker has one.  A lock ensures that one of them works; the others stand by.  It sends a task first and commits it to the
 cluster afterwards. If it dies in between, the next dispatcher sends the task again, and the second copy is dropped when it is about
-to run (`copies.py`).  If a task must not run, or the broker does not accept it, the dispatcher refuses it (`refused.py`).
+to run (`messages/copies.py`).  If a task must not run, or the broker does not accept it, the dispatcher refuses it (`refused.py`).
 
 A dispatcher that cannot do its work gives way if another one stands by, and otherwise tries again (ADR 101).  It stands by again
 when it can connect to the broker.  So while the broker is down for all, the lock stays with the last one that has got it.
 
-Two projects (`project.py`) whose apps have the same name share a parking lot.  So if a task belongs to the other project, the
+Two projects (`config/project.py`) whose apps have the same name share a parking lot.  So if a task belongs to the other project, the
 dispatcher lets a worker of that project take over.  If there is none, it puts the task aside for such a worker (`KeptTasks`).
 """
 
@@ -22,18 +22,18 @@ from functools import partial
 
 from celery import Celery
 
-from coord_celery import connections
-from coord_celery.messages import PROJECT_HEADER
-from coord_celery.paths import app_path
-from coord_celery.project import Project
-from coord_celery.reports.queues import QueueWatch
-from coord_celery.signing import Keyring, KeysUnusable
-from coord_celery.task_message import CONFIRM_S, TaskMessage
+from coord_celery.brokers import connections
+from coord_celery.cluster.paths import app_path
+from coord_celery.config.project import Project
+from coord_celery.messages.headers import PROJECT_HEADER
+from coord_celery.messages.signing import Keyring, KeysUnusable
+from coord_celery.messages.task_message import CONFIRM_S, TaskMessage
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
 from coord_celery.waiting.sender import BrokerDown, QueueDown, Sender
+from coord_celery.watching.reports.queues import QueueWatch
 from coord_celery.worker.deploys import DeployWatch
 from coord_celery.worker.session import WorkerSession
 from coord_core import Client, DistributedLock, Piece, Subscription, errors

@@ -15,7 +15,7 @@ import signal
 import threading
 from collections import deque
 
-from coord_celery.cleanup import CleanupThread
+from coord_celery.cluster.cleanup import CleanupThread
 from coord_celery.pool import programs, watchdog
 from coord_celery.pool.shared_state import LeaseFence, SharedState, Slot, boottime_ns
 from coord_celery.worker.exits import new_exits

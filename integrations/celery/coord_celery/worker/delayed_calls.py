@@ -11,7 +11,7 @@ from celery import bootsteps
 
 from coord_celery.adapter import delayed_messages
 from coord_celery.adapter.steps import TASKS_STEP
-from coord_celery.messages import ATTEMPT_HEADER, OUTAGE_HEADER, WINDOW_HEADER
+from coord_celery.messages.headers import ATTEMPT_HEADER, OUTAGE_HEADER, WINDOW_HEADER
 
 #: How often to look at the messages, in seconds.
 INTERVAL_S = 0.5

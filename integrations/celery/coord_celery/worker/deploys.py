@@ -7,7 +7,7 @@ worker has started, when the last old one takes no more messages, and when it ha
 
 import hashlib
 
-from coord_celery.paths import app_path, lot_path
+from coord_celery.cluster.paths import app_path, lot_path
 from coord_celery.worker.membership import WorkerInfo
 from coord_celery.worker.watch import Watch
 from coord_core import Client

@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from coord_celery.link import ProducerConnection
-from coord_celery.settings import Settings
+from coord_celery.cluster.link import ProducerConnection
+from coord_celery.config.settings import Settings
 from coord_celery.worker.session import WorkerSession
 from coord_core import Client
 from coord_core.system.greenlets import Hub, Thread, current_hub, start_thread

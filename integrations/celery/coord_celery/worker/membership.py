@@ -1,7 +1,7 @@
 """Makes a worker a member of its app's group, for as long as its session lives.
 
-Operators see which workers run, what they do (`reports/activity.py`), and that a task whose worker has left the group is lost.
-The dispatcher sees deploys (`deploys.py`).
+Operators see which workers run, what they do (`watching/reports/activity.py`), and that a task whose worker has left the group is
+lost.  The dispatcher sees deploys (`deploys.py`).
 """
 
 import dataclasses
@@ -14,9 +14,9 @@ from typing import Annotated, Any
 import msgspec
 
 from coord_celery.adapter.pools import slots_of
-from coord_celery.cleanup import cleanup
+from coord_celery.cluster.cleanup import cleanup
+from coord_celery.cluster.paths import app_path
 from coord_celery.definition.hashed_keys import hashed
-from coord_celery.paths import app_path
 from coord_core import Client, JoinedMember
 from coord_core.system.greenlets import RLock
 

@@ -12,12 +12,12 @@ from functools import partial
 from typing import Any
 
 from coord_celery.adapter.request import acknowledge_soon
-from coord_celery.link import NO_SESSION, SESSION_WAIT_S, waiting_for_session
+from coord_celery.cluster.link import NO_SESSION, SESSION_WAIT_S, waiting_for_session
+from coord_celery.config.setting_names import with_real_names
+from coord_celery.config.settings import Settings
 from coord_celery.pool.contact import Contact
 from coord_celery.pool.shared_state import LeaseFence, SharedState, StopCause
 from coord_celery.pool.stoppable import Stoppable
-from coord_celery.setting_names import with_real_names
-from coord_celery.settings import Settings
 from coord_celery.worker.lost_sessions import LostSessions
 from coord_celery.worker.stopper import Stopper
 from coord_core import Client, SessionState, errors
@@ -35,7 +35,7 @@ _POLL_S = 0.05
 
 
 class WorkerSession:
-    """The main process's connection (`link.py`), for signal handlers and for tasks of the solo and threads pools."""
+    """The main process's connection (`cluster/link.py`), for signal handlers and for tasks of the solo and threads pools."""
 
     def __init__(self, settings: Settings, shared_state: SharedState | None, hub: Any = None) -> None:
         self.settings = settings

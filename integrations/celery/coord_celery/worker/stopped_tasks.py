@@ -16,10 +16,10 @@ from typing import Any
 
 from coord_celery.adapter.request import task_of_process
 from coord_celery.adapter.tracer import Stop
+from coord_celery.config.setting_names import with_real_names
+from coord_celery.config.settings import Settings
 from coord_celery.pool.shared_state import SLOTS_MAX, Progress, SharedState, Slot, StopCause
 from coord_celery.pool.stoppable import Stopped
-from coord_celery.setting_names import with_real_names
-from coord_celery.settings import Settings
 from coord_core.system.clocks import read_together
 
 logger = logging.getLogger("coord.celery")
@@ -27,7 +27,7 @@ logger = logging.getLogger("coord.celery")
 #: How the text of the error starts.
 STOPPED_BY_COORD = "coord stopped "
 
-#: The reason for each cause.  `monitoring/problem.py` finds these words in the errors that workers have stored.
+#: The reason for each cause.  `watching/monitoring/problem.py` finds these words in the errors that workers have stored.
 REASONS = {
     StopCause.SESSION_NOT_RENEWED: "its worker could not renew its session",
     StopCause.SESSION_ENDED: "an operator or the cluster has ended its worker's session",

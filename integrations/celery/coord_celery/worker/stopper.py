@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from coord_celery.config.settings import Settings
 from coord_celery.pool.shared_state import LeaseFence, StopCause, boottime_ns
 from coord_celery.pool.stoppable import Stoppable
-from coord_celery.settings import Settings
 from coord_celery.worker.stopped_tasks import reasons_of
 from coord_core.system.greenlets import Hub, Thread, current_hub, start_thread
 

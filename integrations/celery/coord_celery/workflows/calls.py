@@ -12,8 +12,8 @@ from typing import Any
 from celery import Celery, states
 
 from coord_celery.errors import LockLost
+from coord_celery.messages.stamps import WorkflowRun
 from coord_celery.running.results import is_readable
-from coord_celery.stamps import WorkflowRun
 from coord_celery.waiting.parking import WAITING
 from coord_celery.workflows import failures, pending
 from coord_celery.workflows.holding import Holding

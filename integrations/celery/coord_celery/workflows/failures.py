@@ -15,8 +15,8 @@ from typing import Any
 from celery import signature, states
 from celery.app.task import Context
 
+from coord_celery.messages.stamps import last_of
 from coord_celery.running.results import is_readable
-from coord_celery.stamps import last_of
 
 logger = logging.getLogger("coord.celery")
 

@@ -23,12 +23,12 @@ from typing import Any
 
 from celery import Task
 
+from coord_celery.cluster.link import AppLink, PoolChildConnection, ProcessConnection
 from coord_celery.errors import LockLost
-from coord_celery.link import AppLink, PoolChildConnection, ProcessConnection
-from coord_celery.messages import random_id
+from coord_celery.messages.headers import random_id
+from coord_celery.messages.stamps import WorkflowRun
 from coord_celery.pool.shared_state import LeaseFence, boottime_ns
 from coord_celery.pool.stoppable import Stoppable
-from coord_celery.stamps import WorkflowRun
 from coord_celery.workflows import pending
 from coord_core import DetachedLease, DistributedLock, Grant, ReadWriteHandle, errors
 

@@ -23,8 +23,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from coord_celery.cleanup import CleanupThread
-from coord_celery.stamps import WorkflowRun
+from coord_celery.cluster.cleanup import CleanupThread
+from coord_celery.messages.stamps import WorkflowRun
 from coord_core import Client, DistributedLock, DistributedValue, ReadWriteLock, errors
 from coord_core.protocol.commands import HOLD_MS_MAX
 

@@ -13,9 +13,9 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from coord_celery.adapter.request import is_reporting_stop
 from coord_celery.adapter.sending import Send
-from coord_celery.messages import random_id
+from coord_celery.messages.headers import random_id
+from coord_celery.messages.stamps import CHORD_UNLOCK, RECEIPT_STAMP, RUN_STAMP, STEP_STAMP, WorkflowRun, stamp_of_call, with_stamps
 from coord_celery.publishing.outage import limited_wait
-from coord_celery.stamps import CHORD_UNLOCK, RECEIPT_STAMP, RUN_STAMP, STEP_STAMP, WorkflowRun, stamp_of_call, with_stamps
 from coord_celery.workflows import pending
 from coord_celery.workflows.holding import Holding, current
 from coord_core import errors

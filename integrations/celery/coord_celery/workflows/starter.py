@@ -19,15 +19,15 @@ from celery.result import allow_join_result
 from celery.utils.functional import maybe_list
 
 from coord_celery.adapter.app import has_task
+from coord_celery.cluster.paths import WORKFLOW_TASK
 from coord_celery.errors import CoordUnavailable
-from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, random_id
-from coord_celery.paths import WORKFLOW_TASK
+from coord_celery.messages.headers import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, random_id
+from coord_celery.messages.stamps import WorkflowRun, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
 from coord_celery.running import finish
 from coord_celery.running.admission import OUTAGE_ERRORS
 from coord_celery.running.decide import Action, Outcome, requeue
 from coord_celery.running.results import has_followers
 from coord_celery.running.run_state import Run
-from coord_celery.stamps import WorkflowRun, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
 from coord_celery.tasks.own import OwnTask
 from coord_celery.waiting.parking import unpark
 from coord_celery.workflows import calls, pending

@@ -22,6 +22,7 @@ from coord_celery.adapter.tracer import Tracer, attach, error_of, has_succeeded,
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
+from coord_celery.messages.stamps import CALL_STAMP, CHORD_UNLOCK, RECEIPT_STAMP, STEP_STAMP, WorkflowRun, mark, stamp_in, unmark
 from coord_celery.pool import arrival_order
 from coord_celery.pool.stoppable import Stopped
 from coord_celery.pool.visibility import hidden_pool_error
@@ -30,7 +31,6 @@ from coord_celery.running.decide import requeue
 from coord_celery.running.results import stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.running.unstarted import abandon
-from coord_celery.stamps import CALL_STAMP, CHORD_UNLOCK, RECEIPT_STAMP, STEP_STAMP, WorkflowRun, mark, stamp_in, unmark
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.workflows import calls, duplicates, failures, pending
 from coord_celery.workflows.holding import Holding, StepHasEnded, StepIsRunning, current

@@ -1,0 +1,1 @@
+"""Uses the internals of kombu's Redis transport."""

@@ -1,0 +1,1 @@
+"""The connection to the cluster, and the plugin's paths in it."""

@@ -1,0 +1,218 @@
+"""What an operator can fix in the console: pause and resume a limit, free a key, and run a periodic task now.
+
+The console has neither the app nor its broker, so each of these only changes the cluster.  `coord_core.console.actions` checks the
+role, asks for a confirmation and a reason, and writes the audit record.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from starlette.routing import Route
+
+from coord_celery.beat.due_times import DUPLICATE
+from coord_celery.cluster import paths
+from coord_celery.watching.console.pages import APP_NOTE, TaskPages
+from coord_celery.watching.monitoring.checks.waits import gate_text, resume_command
+from coord_celery.watching.monitoring.limits import LimitState
+from coord_celery.watching.monitoring.periodic import EntryState
+from coord_celery.watching.monitoring.problem import Repair
+from coord_celery.watching.monitoring.schedules import find_entry, run_now
+from coord_celery.watching.monitoring.snapshot import Gate, clear_reservation, reserved_keys
+from coord_core import errors
+from coord_core.client.for_plugins import AsyncDistributedLock, core_of, set_pause
+from coord_core.console.actions import Choice, Proposal, operator_route, visitor_as_owner
+from coord_core.console.plugins import Button
+from coord_core.console.visit import Visit
+from coord_core.text import command_line, parse_duration, plural, show_duration
+
+_DURATIONS = {"10m": "10 minutes", "1h": "An hour", "4h": "4 hours", "1d": "A day", "7d": "A week"}
+_BUTTONS = {"resume": "Resume…", "free": "Free the key…", "run": "Run now…"}
+#: The field of the address that has a repair's `subject`.
+_SUBJECTS = {"resume": "subject", "free": "task", "run": "entry"}
+
+
+def button_for(visit: Visit, repair: Repair) -> Button:
+    link = visit.link(f"/work/{repair.action}", name=repair.path, **{_SUBJECTS[repair.action]: repair.subject})
+    return Button(_BUTTONS[repair.action], link, repair.path)
+
+
+class Repairs:
+    def __init__(self, pages: TaskPages) -> None:
+        self._pages = pages
+        proposals = {"pause": self._pause, "resume": self._resume, "free": _free_key, "run": self._run_now}
+        self.routes: list[Route] = [operator_route(f"/work/{name}", propose) for name, propose in proposals.items()]
+
+    async def _pause(self, visit: Visit) -> Proposal:
+        path = visit.given("name")
+        limit = await self._find_shared_limit(visit, path)
+
+        async def act(choices: Mapping[str, str], _reason: str) -> str:
+            seconds = parse_duration(choices["duration"])
+            await set_pause(visit.client, path, seconds, limit.info.fill_s)
+            return f"The limit {limit.info.name} was paused for {show_duration(seconds)}."
+
+        return Proposal(
+            question=f"Pause the limit {limit.info.name}?",
+            consequences=(
+                f"No task with this limit starts: {', '.join(limit.info.tasks)}. Running tasks go on.",
+                "New calls wait in the cluster, unless their options say otherwise. They start when the pause ends, or you resume.",
+            ),
+            button="Pause the limit",
+            command=command_line("celery coord pause", limit.info.name, next(iter(_DURATIONS))),
+            back=visit.link("/"),
+            act=act,
+            request="Pause",
+            about=visit.client.namespace + path,
+            choices=(Choice("duration", "For", _DURATIONS),),
+            command_note=APP_NOTE,
+        )
+
+    async def _find_shared_limit(self, visit: Visit, path: str) -> LimitState:
+        for namespace in (await self._pages.overview(visit)).namespaces:
+            if limit := namespace.shared_limit_at(path):
+                return limit
+        raise errors.NotFound(f"No worker has reported a `Limit` at {path}")
+
+    async def _resume(self, visit: Visit) -> Proposal:
+        path = visit.given("name")
+        namespace, limit, gate, key, waiting = await self._find_paused(visit, path)
+
+        async def act(_choices: Mapping[str, str], _reason: str) -> str:
+            if gate.paused_until is not None:
+                await set_pause(visit.client, path, None)
+            if gate.is_stopped:
+                await visit.client.semaphore(path, 1).set_limit(None)
+            return f"The limit {gate_text(path, namespace)} was resumed."
+
+        if gate.is_stopped:
+            effect = "The limit of 0 is removed, so the limit in the tasks' code applies again."
+            request = "SemaphoreSetLimit"
+        else:
+            effect = "The pause ends."
+            request = "Pause"
+        command_note = APP_NOTE if limit.info.is_shared else "This is a line of Python."
+
+        return Proposal(
+            question=f"Resume {gate_text(path, namespace)}?",
+            consequences=(
+                effect,
+                f"{plural(waiting, 'task waits', 'tasks wait')} for it. Tasks start as fast as their limits allow.",
+            ),
+            button="Resume",
+            command=resume_command(limit, gate, key, program="celery"),
+            back=visit.link("/"),
+            act=act,
+            request=request,
+            about=f"{visit.client.namespace}{path}, resumed",
+            command_note=command_note,
+        )
+
+    async def _find_paused(self, visit: Visit, path: str) -> tuple[str, LimitState, Gate, str, int]:
+        for namespace in (await self._pages.overview(visit)).namespaces:
+            for limit in namespace.limits:
+                for gate, key, waiting in limit.gates:
+                    if gate.path == path and gate in limit.paused:
+                        return namespace.path, limit, gate, key, waiting
+        raise errors.NotFound(f"{path} is not paused")
+
+    async def _run_now(self, visit: Visit) -> Proposal:
+        path = visit.given("name")
+        name = visit.given("entry")
+        await find_entry(visit.client, path, name)
+        state = await self._find_state(visit, path, name)
+        refusal = ""
+        if state.is_under_way:
+            refusal = f"A run of {name} is under way, so the console starts no other one. The command below does so anyway."
+
+        async def act(_choices: Mapping[str, str], _reason: str) -> str:
+            entry = await run_now(visit.client, path, name, known_request=state.entry.request)
+            if entry.unsent == DUPLICATE:
+                return f"Nothing was sent for {name}: a task with its key is queued or running already."
+            if entry.unsent:
+                raise errors.Unavailable(f"The beat could not send the task ({entry.unsent}): see its log")
+            return f"The beat has published {name}."
+
+        return Proposal(
+            question=f"Run {name} now?",
+            consequences=(
+                "The leading beat publishes its task once more. Its next due time stays the same.",
+                "If a singleton task with the same key is queued or running, nothing is sent.",
+            ),
+            button="Run it now",
+            command=command_line("celery coord beat run", name),
+            back=visit.link("/work/beat", name=path),
+            act=act,
+            request="RunNow",
+            about=f"{visit.client.namespace}{path}, entry {name}",
+            command_note=APP_NOTE,
+            refusal=refusal,
+        )
+
+    async def _find_state(self, visit: Visit, path: str, name: str) -> EntryState:
+        for namespace in (await self._pages.overview(visit)).namespaces:
+            for state in namespace.entries.get(path, ()):
+                if state.entry.name == name:
+                    return state
+        raise errors.NotFound(f"The console has not read the entry {name} yet")
+
+
+async def _free_key(visit: Visit) -> Proposal:
+    """Free the key of one task, so that a page that is out of date cannot hit the next one."""
+    client = visit.client
+    path = visit.given("name")
+    task_id = visit.given("task")
+    resource = paths.resource_at(path)
+    if resource is None or resource.part != "lock":
+        raise errors.InvalidRequest(f"{path} is not the lock of a singleton task", field="name")
+
+    holder = await client.lock(path).holder()
+    if holder is not None and holder.owner.label != task_id:
+        holder = None
+    keys = reserved_keys(client, f"{path.removesuffix('lock')}queued")
+    reservations = [reserved async for reserved in keys if reserved.queued.task_id == task_id]
+    if holder is None and not reservations:
+        raise errors.NotFound(f"The task {task_id} does not have this key any more")
+
+    async def act(_choices: Mapping[str, str], reason: str) -> str:
+        if holder is not None:
+            with suppress(errors.NotHolder):  # it has just ended
+                lock = AsyncDistributedLock(core_of(client), path, await visitor_as_owner(visit))
+                await lock.break_(holder.token, reason, wait=True)
+        for reserved in reservations:
+            is_cleared = await clear_reservation(client, reserved)
+            if not is_cleared and holder is None:
+                raise errors.NotFound(f"The task {task_id} does not have this key any more")
+        return f"The task {task_id} no longer has the key of {gate_text(path, resource.namespace)}."
+
+    if holder is None:
+        consequences = (
+            f"The task {task_id} is queued, so further calls with its key are not sent. Afterwards they are.",
+            "Do this if its message is lost. If it is not, the task still runs, but never beside another one with its key.",
+        )
+        command = command_line("celery coord queue clear", resource.task, resource.key or "*")
+        command_note = APP_NOTE
+        button = "Free the key"
+        request = "ValueSet"
+    else:
+        consequences = (
+            f"The task {task_id} is stopped, as its option on_lost says, and fails. The next task with this key starts when it has "
+            "stopped, or its lease has ended.",
+            'A task with on_lost="ignore" is not stopped. Outside the prefork pool, a blocking call delays the stop. The task '
+            "may then run beside the next one.",
+        )
+        command = f"{command_line('coord locks break', path)} --token {holder.token} --wait --reason REASON"
+        command_note = ""
+        button = "Stop the task and free the key"
+        request = "LockBreak"
+
+    return Proposal(
+        question=f"Free the key of {gate_text(path, resource.namespace)}?",
+        consequences=consequences,
+        button=button,
+        command=command,
+        back=visit.link("/locks/show", name=path),
+        act=act,
+        request=request,
+        about=f"{client.namespace}{path}, task {task_id}",
+        command_note=command_note,
+    )

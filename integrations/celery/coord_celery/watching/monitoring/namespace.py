@@ -1,0 +1,165 @@
+"""`Namespace`: all that is known of the Celery apps of one namespace."""
+
+import time
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+
+from coord_celery.cluster.paths import WORKFLOW_TASK
+from coord_celery.watching.monitoring.apps import App
+from coord_celery.watching.monitoring.history import History, SeenWorker, TaskRecord
+from coord_celery.watching.monitoring.limits import LimitState
+from coord_celery.watching.monitoring.periodic import EntryState, entry_states
+from coord_celery.watching.monitoring.schedules import Schedule
+from coord_celery.watching.monitoring.snapshot import Gate, Snapshot
+from coord_celery.watching.monitoring.states import RECENT_S, Liveness, tasks_of
+from coord_celery.watching.monitoring.statistics import grouped
+from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
+from coord_celery.watching.monitoring.workflows import as_one_run, is_open
+from coord_core import GroupStatus
+
+
+@dataclass(frozen=True, slots=True)
+class Handlers:
+    """A consumer group of an events topic."""
+
+    topic: str
+    group: GroupStatus
+    #: When the oldest event that the group has not handled was published.
+    behind_since: float | None
+
+
+@dataclass(slots=True)
+class Namespace:
+    """The apps of one namespace."""
+
+    snapshot: Snapshot
+    schedules: Sequence[Schedule]
+    #: The histories that are up to date, by topic.
+    histories: dict[str, History] = field(default_factory=dict)
+    #: The fraction of the events read so far, for each topic that is still loading.  Its history is not used until then.
+    loading: dict[str, float] = field(default_factory=dict)
+    handlers: list[Handlers] = field(default_factory=list)
+    tasks: list[TaskInfo] = field(default_factory=list)
+    #: The number of waiting tasks that are missing from `tasks` because their ids are unknown, by the path of the lock or limit.
+    unnamed: Mapping[str, int] = field(default_factory=dict)
+    #: Workers that have recorded events recently, and whose session has ended.
+    former_workers: Sequence[SeenWorker] = ()
+    apps: Sequence[App] = ()
+    limits: Sequence[LimitState] = ()
+    #: The state of each entry, by the path of its schedule.
+    entries: Mapping[str, Sequence[EntryState]] = field(default_factory=dict)
+    #: The steps of each workflow, by the id of its call.
+    steps: Mapping[str, Sequence[TaskInfo]] = field(default_factory=dict)
+
+    @property
+    def path(self) -> str:
+        return self.snapshot.namespace
+
+    @property
+    def is_empty(self) -> bool:
+        contents = (self.apps, self.schedules, self.histories, self.loading, self.tasks, self.snapshot.lots)
+        return not any(contents)
+
+    def describe_caller(self, name: str) -> str:
+        """Return " by …" with the latest caller of a kind of task; "" if that is not known."""
+        for history in self.histories.values():
+            if sent := history.arrivals.last_sent.get(name):
+                return f" by {sent.origin}"
+        return ""
+
+    def shared_limit_at(self, path: str) -> LimitState | None:
+        for limit in self.limits:
+            if limit.info.is_shared and self.path + limit.info.path == path:
+                return limit
+        return None
+
+    def record_of(self, task_id: str) -> TaskRecord | None:
+        for history in self.histories.values():
+            if task_id in history.tasks:
+                return history.tasks[task_id]
+        return None
+
+    def records_since(self, when: float) -> Iterator[TaskRecord]:
+        """Yield the tasks whose latest delivery has had an event since then."""
+        for history in self.histories.values():
+            for record in history.tasks.values():
+                if record.deliveries and record.deliveries[-1].last > when:
+                    yield record
+
+    def add_tasks(self) -> None:
+        """Find the states of the tasks.  Call it after the histories are read."""
+        records: dict[str, TaskRecord] = {}
+        for history in self.histories.values():
+            records |= history.tasks
+
+        parked = self.snapshot.parked_by_id(records)
+        self.tasks = list(tasks_of(self.snapshot, records, parked))
+        self.unnamed = self._count_unnamed(parked)
+        self.steps = grouped((task for task in self.tasks if task.workflow), attrgetter("workflow"))
+        self.former_workers = self._find_former_workers()
+
+    def _count_unnamed(self, parked_ids: Collection[str]) -> dict[str, int]:
+        """Count the waiting tasks of each gate whose ids were not read, and are not known from events or reservations."""
+        waiting_states = (State.WAITING, State.REVOKED)  # a revoked task stays in its queue until it reaches the front
+        identified = Counter(task.path for task in self.tasks if task.state in waiting_states and task.id not in parked_ids)
+
+        unnamed = {}
+        for path, gate in self.snapshot.gates.items():
+            if gate.unnamed > identified[path]:
+                unnamed[path] = gate.unnamed - identified[path]
+        return unnamed
+
+    def _find_former_workers(self) -> list[SeenWorker]:
+        liveness = Liveness(self.snapshot)
+        cutoff = time.time() - RECENT_S
+        workers = []
+        for history in self.histories.values():
+            for worker in history.workers.values():
+                if worker.last > cutoff and not liveness.is_alive(worker):
+                    workers.append(worker)
+        return sorted(workers, key=lambda worker: -worker.last)
+
+    def add_entries(self) -> None:
+        self.entries = {schedule.path: entry_states(schedule, self.snapshot) for schedule in self.schedules}
+
+    @property
+    def locks_of_workflows(self) -> set[str]:
+        """The locks of the workflows that may still run."""
+        return {task.key for task in self.tasks if is_open(task) or self._has_open_steps(task)}
+
+    def _has_open_steps(self, call: TaskInfo) -> bool:
+        return call.id in self.steps and any(step.state in (State.RUNNING, *PENDING) for step in self.steps[call.id])
+
+    def add_workflows(self, holders: Mapping[str, str]) -> None:
+        """Give each workflow's call the state of the whole workflow.  `holders`: the id of the call that holds each lock."""
+        for index, task in enumerate(self.tasks):
+            if task.name != WORKFLOW_TASK:
+                continue
+            if is_open(task) or self._has_returned_early(task):
+                self.tasks[index] = as_one_run(task, self.steps.get(task.id, ()), holders, self.snapshot)
+
+    def _has_returned_early(self, call: TaskInfo) -> bool:
+        """Whether the success of a workflow's call is that of the task that started the steps, and not that of the last step."""
+        if call.state is not State.SUCCEEDED or call.id not in self.steps:
+            return False
+        record = self.record_of(call.id)
+        return record is not None and not record.last_step
+
+    def waiting_by_gate(self) -> Sequence[tuple[Gate, int, Sequence[TaskInfo]]]:
+        """Return the queues of waiting tasks, the longest first.
+
+        Each has its lock or limit, the number of its tasks, and the tasks whose ids are known, the oldest first.
+        """
+        waiting = [task for task in self.tasks if task.state is State.WAITING and task.path]
+        waiting.sort(key=attrgetter("since"))
+        tasks_by_path: dict[str, list[TaskInfo]] = {path: [] for path in self.unnamed}
+        tasks_by_path |= grouped(waiting, attrgetter("path"))
+
+        queues = []
+        for path, tasks in tasks_by_path.items():
+            gate = self.snapshot.gates.get(path) or Gate(path)
+            count = len(tasks) + self.unnamed.get(path, 0)
+            queues.append((gate, count, tasks))
+        return sorted(queues, key=lambda queue: (-queue[1], queue[0].path))

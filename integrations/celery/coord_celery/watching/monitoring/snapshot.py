@@ -1,0 +1,516 @@
+"""What the cluster has for the Celery apps of one namespace: workers and their reports, holders of locks, parked tasks and
+reserved keys.
+
+The parts are read one after the other.  So a task that moves meanwhile can be in two of them, or in none.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncGenerator, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from urllib.parse import unquote
+
+import msgspec
+
+from coord_celery.cluster import paths, revoked
+from coord_celery.cluster.paths import TaskResource
+from coord_celery.config.project import Project
+from coord_celery.reservations import windows
+from coord_celery.reservations.reservation import QueuedTask
+from coord_celery.watching.reports import configuration, outcomes
+from coord_celery.watching.reports.outcomes import Runs, Shard, kind_key
+from coord_celery.watching.reports.queues import AppReport, report_path
+from coord_celery.worker.membership import WORKERS_MAX, WorkerInfo
+from coord_core import AsyncClient, AsyncParkingLot, ParkedKeyStatus, ParkingStatus, Versioned, errors
+from coord_core.client.for_plugins import core_of, fetch_pause_left_s
+from coord_core.protocol.base import Owner
+from coord_core.protocol.locks import ListedLock, LockParty
+from coord_core.protocol.parking import PIECES_NAMED_MAX
+from coord_core.protocol.semaphores import SemaphoreParty
+from coord_core.text import show_duration
+
+#: Maximum number of locks, of reserved or debounced keys, and of queues of waiting tasks that a snapshot reads.
+READ_MAX = 5_000
+#: Maximum number of parked tasks whose ids are read, those of the longest queues first.  Further ones are only counted.
+PARKED_MAX = 50_000
+#: Maximum number of sets of queues whose configuration is read.
+CONFIGURATIONS_MAX = 50
+#: Maximum number of concurrent requests to the cluster.
+_CONCURRENT_MAX = 500
+
+_LOCK_KINDS = ("lock", "semaphore")
+
+#: The value that overwrites a task's reservation when an operator clears it; it reserves nothing.  The reservation is not simply
+#: deleted, because some messages run only if a reservation exists for their key (`Condition`), and those would not run.
+_CLEARED = b'{"state": "CLEARED"}'
+#: TTL of a cleared reservation that has no end time, in seconds.
+_CLEARED_TTL_S = 86400.0
+
+
+@dataclass(frozen=True, slots=True)
+class Worker:
+    """A worker whose session is alive."""
+
+    app: str
+    owner: Owner
+    #: The worker's details; None if it is not in the membership group: it is starting, or the cluster has refused to add it.
+    info: WorkerInfo | None = None
+    since: float | None = None
+    #: The session that the worker shares with its pool processes; None if `info` is.
+    session: int | None = None
+
+
+@dataclass(slots=True)
+class Gate:
+    """A lock or semaphore that tasks hold or wait for, or a rate limiter or a paused path that they wait for."""
+
+    path: str
+    #: The number of permits; 0 if there is no holder, because then the cluster does not know it.
+    limit: int = 0
+    taken: int = 0
+    #: The label of the client that has held the lock or a permit for the longest time.
+    holder: str = ""
+    #: That client's process.
+    owner: Owner | None = None
+    #: When a lock that nobody holds can be acquired again, such as at the end of a cooldown.
+    closed_until: float | None = None
+    #: The number of waiting tasks whose ids were not read.  Such a task is far back in the queue, or it is allowed to run but no
+    #: worker has sent it to the broker.
+    unnamed: int = 0
+    #: The number of waiting tasks that may run now, and have not started yet.
+    called: int = 0
+    #: Whether the tasks' app has a running worker that sends waiting tasks to the broker when the lock is free.
+    has_dispatcher: bool = True
+    #: Why its queues wait: `ParkedKeyStatus.reason`.
+    reasons: set[str] = field(default_factory=set)
+    #: When its pause ends, if tasks wait for that.
+    paused_until: float | None = None
+    #: Whether it is a semaphore without holders.  That exists only if an operator has set its limit.
+    is_set: bool = False
+    #: Whether an operator has set its limit to 0.
+    is_stopped: bool = False
+    #: Since when its oldest holder has it, and since when its oldest task waits.
+    held_since: float | None = None
+    waits_since: float | None = None
+
+    def with_holders(self, row: ListedLock) -> Gate:
+        """Return a copy with the limit and the holders that the cluster has listed."""
+        gate = replace(self, limit=row.limit, taken=row.taken, holder="", owner=None, held_since=None, closed_until=None)
+        is_semaphore = row.kind == "semaphore"
+        gate.is_set = is_semaphore and row.taken == 0
+        gate.is_stopped = is_semaphore and row.limit == 0
+
+        if row.closed is not None:
+            gate.closed_until = time.time() + row.closed.left_ms / 1000
+        if row.holder is not None:
+            gate.holder = row.holder.owner.label
+            gate.owner = row.holder.owner
+            gate.held_since = time.time() - row.holder.since_ms / 1000
+        return gate
+
+    @property
+    def is_rate(self) -> bool:
+        if not self.path.endswith("/rate"):
+            return False
+        return bool(paths.resource_at(self.path) or paths.limit_of_rate(self.path))
+
+    @property
+    def obstacle(self) -> str:
+        """What its tasks wait for, in a few words; "" if they wait for a holder, or for each other."""
+        if self.paused_until is not None:
+            return f"paused for {show_duration(self.paused_until - time.time())} more"
+        if self.is_stopped:
+            return "paused: its limit is 0"
+        if self.closed_until is not None:
+            return f"closed for {show_duration(self.closed_until - time.time())} more"
+        if self.is_slow:
+            return "its queue in the broker is slow"
+        if self.is_rate:
+            return "the rate limit is reached"
+        return ""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether it has free capacity, but tasks whose turn has come do not reach a worker."""
+        return "route" in self.reasons and self.reasons.isdisjoint(("full", "rate"))
+
+
+@dataclass(frozen=True, slots=True)
+class Holding:
+    path: str
+    since: float
+    owner: Owner
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
+class Parked:
+    piece_id: str
+    #: The path of the lock or semaphore that the task waits for.
+    path: str
+    since: float
+    #: The position in the queue; 0 if the task is next.
+    position: int
+
+
+@dataclass(frozen=True, slots=True)
+class Reserved:
+    """A key that is reserved for a queued task, or the window of a debounced one."""
+
+    path: str
+    version: int
+    resource: TaskResource
+    queued: QueuedTask
+
+    @property
+    def lock_path(self) -> str:
+        """The path of the lock for the same key."""
+        return f"{self.path.rpartition('/')[0]}/lock"
+
+
+@dataclass(slots=True)
+class Snapshot:
+    namespace: str
+    #: When the reading of the snapshot started.
+    taken_at: float
+    workers: list[Worker] = field(default_factory=list)
+    #: Whether an app has more workers than its membership group can list.
+    has_more_workers: bool = False
+    gates: dict[str, Gate] = field(default_factory=dict)
+    #: The held locks and the reserved keys, both by task id.
+    holdings: dict[str, Holding] = field(default_factory=dict)
+    reserved: dict[str, Reserved] = field(default_factory=dict)
+    parked: list[Parked] = field(default_factory=list)
+    #: By the name of a task: a path that more of its calls wait for than were read.  `states.py` fills it in from the events.
+    long_queues: dict[str, str] = field(default_factory=dict)
+    #: The state of the queues of waiting tasks, and of tasks that were refused or set aside (`waiting/refused.py`).
+    lots: list[ParkingStatus] = field(default_factory=list)
+    #: The records of revoked tasks, by `revoked.record_path`.
+    revocations: dict[str, Versioned] = field(default_factory=dict)
+    #: Whether a listing was truncated at `READ_MAX`.
+    is_cut: bool = False
+    #: The last report of each app, by its name.
+    reports: dict[str, AppReport] = field(default_factory=dict)
+    #: The rows of all shards of outcomes, and the `since` of each shard by its path.
+    outcomes: dict[str, Runs] = field(default_factory=dict)
+    outcomes_since: dict[str, float] = field(default_factory=dict)
+    changed_options: list[configuration.ChangedOption] = field(default_factory=list)
+
+    @property
+    def recorded_since(self) -> float:
+        """Since when all workers have stored their outcomes; infinite if that is not known of a worker."""
+        if any(worker.info is None for worker in self.workers):
+            return math.inf
+        return min((report.since for report in self.reports.values()), default=math.inf)
+
+    @property
+    def runs_by_kind(self) -> dict[str, Runs]:
+        prefix = kind_key("")
+        return {key.removeprefix(prefix): runs for key, runs in self.outcomes.items() if key.startswith(prefix)}
+
+    def has_only_other_workers(self, project: Project) -> bool:
+        """Return whether there are workers, and all of them use another broker or database than this project."""
+        if not self.workers:
+            return False
+        return all(project.differs_from(Project.of_owner(worker.owner)) for worker in self.workers)
+
+    def is_revoked(self, task_id: str) -> bool:
+        if not self.revocations:
+            return False
+        return revoked.will_not_serve(self.revocations.get(revoked.record_path(task_id)), task_id, has_started=False)
+
+    def parked_by_id(self, known: Collection[str]) -> dict[str, Parked]:
+        """Return the first place of each parked task.  `known`: the ids of the tasks that have events."""
+        if not self.parked:
+            return {}
+        known_ids = {*known, *self.reserved}
+        return {paths.task_id_of(parked.piece_id, known_ids): parked for parked in reversed(self.parked)}
+
+    def has_dispatcher(self, path: str) -> bool:
+        return path not in self.gates or self.gates[path].has_dispatcher
+
+
+async def take_snapshot(client: AsyncClient, namespace: str) -> Snapshot:
+    """Read the state of one namespace.  Raises the errors of the client."""
+    snapshot = Snapshot(namespace, taken_at=time.time())
+
+    # Read reserved keys, waiting tasks and held locks in this order, because a task passes through these stages in the same order.
+    await _read_reservations(client, snapshot)
+    app_resources = await listed(client, f"{namespace}{paths.APPS}/", ("parking", "group", "value"), snapshot)
+    for path in _paths_of_kind(app_resources, "parking"):
+        await _read_waiting_tasks(client, path, snapshot)
+    await _read_locks_and_limits(client, snapshot)
+
+    # Read the outcomes after the workers: a worker stores its last ones before it leaves.
+    await _read_workers(client, _paths_of_kind(app_resources, "group"), snapshot)
+    value_paths = _paths_of_kind(app_resources, "value")
+    await _read_reports(client, value_paths, snapshot)
+    await _read_outcomes(client, snapshot)
+    await _read_configurations(client, value_paths, snapshot)
+
+    if snapshot.parked or snapshot.reserved or snapshot.workers:
+        await _read_revocations(client, snapshot)
+    return snapshot
+
+
+async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str], snapshot: Snapshot | None = None) -> dict[str, ListedLock]:
+    """Return up to `READ_MAX` resources by their paths, and mark the snapshot as truncated if there are more."""
+    listing = await client.list_locks(prefix, limit=READ_MAX, kinds=kinds)
+    if snapshot is not None and listing.next is not None:
+        snapshot.is_cut = True
+    return {row.path.removeprefix(client.namespace): row for row in listing.rows}
+
+
+async def values_at(client: AsyncClient, value_paths: Sequence[str]) -> dict[str, Versioned]:
+    """Return the values that still exist."""
+    values = {}
+    for start in range(0, len(value_paths), _CONCURRENT_MAX):
+        batch = value_paths[start : start + _CONCURRENT_MAX]
+        responses = await asyncio.gather(*(client.value(path).get() for path in batch))
+        for path, value in zip(batch, responses, strict=True):
+            if value is not None:
+                values[path] = value
+    return values
+
+
+async def reserved_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[Reserved]:
+    """Yield the keys below a prefix that are reserved for a task that will run, in the order of their paths."""
+    cursor = None
+    while True:
+        listing = await client.list_locks(prefix, limit=_CONCURRENT_MAX, after=cursor, kinds=("value",))
+        value_paths = [row.path.removeprefix(client.namespace) for row in listing.rows]
+        for reserved in _parse_reservations(await values_at(client, value_paths)):
+            yield reserved
+
+        cursor = listing.next
+        if cursor is None:
+            return
+
+
+async def clear_reservation(client: AsyncClient, reserved: Reserved) -> bool:
+    """Free a key, so that the next call is sent.  Return False if it has changed meanwhile."""
+    left_s = reserved.queued.ttl()
+    ttl = left_s if left_s > 0 else _CLEARED_TTL_S
+    return await client.value(reserved.path).compare_and_set(reserved.version, _CLEARED, ttl=ttl) is not None
+
+
+def _parse_reservations(values: Mapping[str, Versioned]) -> Iterator[Reserved]:
+    for path, value in values.items():
+        resource = paths.resource_at(path)
+        if resource is None:
+            continue
+        for queued in _parse_queued_tasks(resource, value.value):
+            yield Reserved(path, value.version, resource, queued)
+
+
+def _parse_queued_tasks(resource: TaskResource, value: bytes) -> list[QueuedTask]:
+    if resource.part == "windows":
+        record = windows.decode(value)
+        return [QueuedTask(window.task_id, Project.parse(record.project), window.since, window.due) for window in record.pending]
+    if resource.part != "queued":
+        return []
+
+    queued = QueuedTask.decode(value)
+    if queued is None or queued.has_ended():
+        return []
+    return [queued]
+
+
+async def _read_reservations(client: AsyncClient, snapshot: Snapshot) -> None:
+    # `READ_MAX` bounds the values that are read, and not the reservations among them, because the value of a debounced key stays
+    # for hours after its run.
+    rows = await listed(client, snapshot.namespace + paths.reservations_prefix(None), ("value",), snapshot)
+    values = await values_at(client, list(rows))
+    snapshot.reserved = {reserved.queued.task_id: reserved for reserved in _parse_reservations(values)}
+
+
+async def _read_waiting_tasks(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
+    lot = client.parking(path)
+    status = await lot.info(PIECES_NAMED_MAX)
+    if status is None:
+        return
+    snapshot.lots.append(status)
+    if not path.endswith("/waiting"):
+        return
+
+    queues = await _list_queues(lot, status)
+    if status.keys_total > READ_MAX:
+        snapshot.is_cut = True
+
+    # Decide how many ids to read from each queue.  The longest queues get their share of `PARKED_MAX` first.
+    quotas = []
+    remaining = PARKED_MAX
+    for queue in sorted(queues, key=lambda queue: -queue.waiting):
+        quota = min(queue.waiting, PIECES_NAMED_MAX, remaining)
+        quotas.append((queue, quota))
+        remaining -= quota
+
+    has_dispatcher = status.consumer is not None
+    if queues and not has_dispatcher:
+        # A worker that takes over has the dispatcher's lock a moment before it consumes.
+        has_dispatcher = await client.lock(path.removesuffix("/waiting") + "/porter").locked()
+
+    for start in range(0, len(quotas), _CONCURRENT_MAX):
+        batch = quotas[start : start + _CONCURRENT_MAX]
+        reads = [_read_queue(client, lot, queue, snapshot, quota=quota, has_dispatcher=has_dispatcher) for queue, quota in batch]
+        await asyncio.gather(*reads)
+
+
+async def _list_queues(lot: AsyncParkingLot, first_page: ParkingStatus) -> list[ParkedKeyStatus]:
+    """Return the queues of a parking lot.  No further page is requested once there are `READ_MAX`."""
+    queues = list(first_page.keys)
+    while 0 < len(queues) < min(first_page.keys_total, READ_MAX):
+        page = await lot.info(PIECES_NAMED_MAX, queues[-1].key)
+        if page is None or not page.keys:
+            break
+        queues += page.keys
+    return queues
+
+
+async def _read_queue(
+    client: AsyncClient, lot: AsyncParkingLot, queue: ParkedKeyStatus, snapshot: Snapshot, *, quota: int, has_dispatcher: bool
+) -> None:
+    """Add a queue of waiting tasks to the gate that it waits for, and read the ids of its first `quota` tasks."""
+    path = queue.lock.removeprefix(client.namespace)
+    gate = snapshot.gates.setdefault(path, Gate(path))
+    gate.unnamed += queue.waiting - quota
+    gate.called += queue.called
+    if not has_dispatcher:
+        gate.has_dispatcher = False
+        gate.unnamed += queue.called
+    if queue.waiting:
+        gate.waits_since = min(gate.waits_since or math.inf, time.time() - queue.oldest)
+
+    if queue.reason not in gate.reasons:
+        gate.reasons.add(queue.reason)
+        if queue.reason == "paused":
+            gate.paused_until = time.time() + await fetch_pause_left_s(client, path)
+
+    if not quota:
+        return
+    pieces = [piece for piece in await lot.waiting(queue.key, quota) if not paths.is_spare(piece.id)]
+    for position, piece in enumerate(pieces):
+        snapshot.parked.append(Parked(piece.id, path, since=time.time() - piece.since, position=position))
+
+
+async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> None:
+    """Read the locks of tasks, and the shared limits that tasks wait for."""
+    rows: dict[str, ListedLock] = {}
+    for root in (paths.ROOT, paths.LIMITED_ROOT, paths.APPS):
+        rows |= await listed(client, f"{snapshot.namespace}{root}/", _LOCK_KINDS, snapshot)
+
+    for path, row in rows.items():
+        if path.endswith("/porter") and paths.is_internal(path):
+            await _read_dispatchers(client, path, snapshot)
+            continue
+        for holder in await _read_holders(client, path, row):
+            if task_id := holder.owner.label:
+                since = time.time() - holder.since_ms / 1000
+                snapshot.holdings.setdefault(task_id, Holding(path, since, holder.owner, holder.session))
+
+    rows |= await _list_shared_limits(client, snapshot.gates)
+    for path, row in rows.items():
+        if not paths.is_internal(path):
+            gate = snapshot.gates.get(path) or Gate(path)
+            snapshot.gates[path] = gate.with_holders(row)
+
+
+async def _list_shared_limits(client: AsyncClient, gate_paths: Collection[str]) -> dict[str, ListedLock]:
+    """List the locks and semaphores of the gates that do not belong to one kind of task."""
+    shared_paths = [path for path in gate_paths if paths.resource_at(path) is None]
+    requests = [client.list_locks(path, limit=1, kinds=_LOCK_KINDS) for path in shared_paths[:_CONCURRENT_MAX]]
+
+    rows = {}
+    for listing in await asyncio.gather(*requests):
+        for row in listing.rows:
+            path = row.path.removeprefix(client.namespace)
+            if path in gate_paths:  # a listing matches by prefix
+                rows[path] = row
+    return rows
+
+
+async def _read_holders(client: AsyncClient, path: str, row: ListedLock) -> Sequence[LockParty | SemaphoreParty]:
+    if row.holder is None:
+        return ()
+    if row.taken == 1:
+        return [row.holder]
+    try:
+        return (await client.semaphore(path, 1).state(1_000, 0)).holders
+    except errors.WrongType:  # the path has just been reused for another kind of resource
+        return ()
+
+
+async def _read_dispatchers(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
+    """Read the workers from the dispatchers' lock, which they hold or wait for even if they are not in their group."""
+    state = await core_of(client).lock_state(path, WORKERS_MAX)
+    for party in (state.holder, *state.waiters):
+        if party is not None:
+            snapshot.workers.append(Worker(_app_of(path), party.owner))
+
+
+async def _read_workers(client: AsyncClient, groups: Sequence[str], snapshot: Snapshot) -> None:
+    """Read the workers from the membership groups.  A member replaces the entry that `_read_dispatchers` has made for it."""
+    unregistered = {(worker.app, worker.owner.host, worker.owner.pid): worker for worker in snapshot.workers}
+    registered = {}
+    for path in groups:
+        if not path.endswith("/workers"):
+            continue
+        app = _app_of(path)
+        members = await client.group(path).members()
+        if len(members) >= WORKERS_MAX:
+            snapshot.has_more_workers = True
+
+        for member in members:
+            info = WorkerInfo.decode(member.metadata)
+            if info is None:
+                continue
+            since = time.time() - member.since_ms / 1000
+            registered[info.id] = Worker(app, member.owner, info, since, member.session)
+            unregistered.pop((app, member.owner.host, member.owner.pid), None)
+    snapshot.workers = [*registered.values(), *unregistered.values()]
+
+
+async def _read_reports(client: AsyncClient, value_paths: Sequence[str], snapshot: Snapshot) -> None:
+    report_paths = [path for path in value_paths if _is_report(path, snapshot.namespace)]
+    values = await values_at(client, report_paths)
+    for path, value in values.items():
+        report = AppReport.decode(value.value)
+        if report is not None:
+            snapshot.reports[_app_of(path)] = report
+
+
+async def _read_outcomes(client: AsyncClient, snapshot: Snapshot) -> None:
+    shards = await listed(client, f"{snapshot.namespace}{outcomes.ROOT}/", ("value",))
+    values = await values_at(client, list(shards)[: outcomes.SHARDS])
+    for path, value in values.items():
+        shard = Shard.decode(value.value)
+        snapshot.outcomes |= shard.rows
+        snapshot.outcomes_since[path.removeprefix(snapshot.namespace)] = shard.since
+
+
+async def _read_configurations(client: AsyncClient, value_paths: Sequence[str], snapshot: Snapshot) -> None:
+    configuration_paths = [path for path in value_paths if path.rpartition("/")[2].startswith(configuration.LEAF)]
+    values = await values_at(client, configuration_paths[:CONFIGURATIONS_MAX])
+    for value in values.values():
+        with suppress(msgspec.MsgspecError, UnicodeError, RecursionError):
+            snapshot.changed_options += msgspec.json.decode(value.value, type=configuration.ChangedOptions).changes
+
+
+async def _read_revocations(client: AsyncClient, snapshot: Snapshot) -> None:
+    rows = await listed(client, f"{snapshot.namespace}{revoked.ROOT}/", ("value",), snapshot)
+    values = await values_at(client, list(rows))
+    snapshot.revocations = {path.removeprefix(snapshot.namespace): value for path, value in values.items()}
+
+
+def _paths_of_kind(rows: Mapping[str, ListedLock], kind: str) -> list[str]:
+    return [path for path, row in rows.items() if row.kind == kind]
+
+
+def _is_report(path: str, namespace: str) -> bool:
+    return path == namespace + report_path(_app_of(path))
+
+
+def _app_of(path: str) -> str:
+    return unquote(path.split("/")[-2])
