@@ -21,6 +21,7 @@ from coord_core.protocol import (
     locks,
     operations,
     parking,
+    pending,
     queries,
     read_write,
     semaphores,
@@ -53,6 +54,10 @@ def _paths_of_job(job: jobs.AcquireAll) -> Iterable[str]:
     return job.path, job.own_lock, job.done, job.wait.done if job.wait else "", job.queued[0] if job.queued else "", *of_needs
 
 
+def _paths_of_call(put: pending.PutCall | pending.KeepDuplicate) -> Iterable[str]:
+    return put.path, put.outbox, put.call.lock, put.call.marker, put.call.lot
+
+
 def _require_role(role: Role, *kinds: type, paths: Callable[[Any], Iterable[str]] | None = None) -> dict[type, Need]:
     return dict.fromkeys(kinds, Need(role, paths))
 
@@ -78,8 +83,8 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.READ, operations.Cancel, streams.Unsubscribe, paths=_no_paths),
     **_require_role(Role.READ, locks.LockRelease, semaphores.SemaphoreRelease, read_write.ReadWriteRelease),
     **_require_role(Role.READ, elections.ElectionResign, groups.GroupLeave, topics.TopicRelease, parking.ParkingRelease),
-    # Only a purge needs the messages of all waiting pieces.
-    **_require_role(Role.USE, parking.ParkedScan),
+    # Only a purge needs the messages of all waiting pieces and pending calls.
+    **_require_role(Role.USE, parking.ParkedScan, pending.PendingScan),
     # Operations that touch more than one path.
     **_require_role(Role.USE, operations.AcquireFor, paths=lambda it: (it.path, it.done, it.queued[0] if it.queued else "")),
     **_require_role(Role.USE, operations.ReleaseFor, paths=lambda it: (it.path, it.done)),
@@ -88,6 +93,8 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.USE, parking.Park, paths=lambda it: (it.path, it.gate)),
     **_require_role(Role.USE, jobs.AcquireAll, paths=_paths_of_job),
     **_require_role(Role.USE, jobs.Retake, paths=lambda it: it.held_paths),
+    **_require_role(Role.USE, pending.PutCall, pending.KeepDuplicate, paths=_paths_of_call),
+    **_require_role(Role.USE, pending.SettleCalls, paths=lambda it: (it.path, *(name.path for name in (*it.returned, *it.done)))),
     # These requests need the operator role.
     **_require_role(Role.OPERATE, locks.LockBreak, groups.GroupRemove),
 }

@@ -9,7 +9,7 @@ A restore fills the tables in another order than the entries did.  If an entry's
 something from the log (an index, a request number, a path), or let the snapshot keep the order.
 
 - `machine`: the interface: applies an entry, answers queries, calculates the digest.
-- `locks/`, `values/`, `groups/`, `topics/`, `parking/`: the resources.  `base/`: what they build on, such as sessions.
+- `locks/`, `values/`, `groups/`, `topics/`, `parking/`, `pending/`: the resources.  `base/`: what they build on, such as sessions.
 - `detached_sessions`: sessions that move from process to process.
 - `session_cleanup`: frees what ended sessions held, if it is too much for one entry.
 - `listings`: lists locks and sessions in pages.
@@ -77,6 +77,9 @@ Other limits refuse no request, but drop or postpone something:
 
 - The last two rows drop old records.  A subscriber that has not read them gets the current state.
 - The last finished run is remembered for LAST_RUNS_KEPT (10,000) locks or more.  A job has at most MOMENTS_MAX (4) moments.
+- Pending calls have at most PENDING_MESSAGES_MAX (200,000) messages with PENDING_BYTES_MAX (256 MiB).  Publishers send
+  further ones.  Of the keys without a message, the last PENDING_KEYS_KEPT (200,000) are remembered.
+- A pending call is resent COPIES_MAX (50) times.
 - A session with NOTICES_MAX (1,000) revocations gets no notice of further breaks and transfers that don't wait.
 - An entry fires at most TIMERS_FIRED_MAX (1,000) timers.  The next entries fire the rest.  A job's timer counts as several.
 - An entry changes about ENTRY_WORK_MAX (2,000) items besides those that its command names.  Later entries do the rest.

@@ -64,6 +64,9 @@ from coord_core.machine.parking.admission import Admission
 from coord_core.machine.parking.parking import KeyQueues, Parking
 from coord_core.machine.parking.retaking import Retaking
 from coord_core.machine.parking.scheduler import JobQueues
+from coord_core.machine.pending.keys import Key
+from coord_core.machine.pending.outboxes import Outboxes
+from coord_core.machine.pending.pending import Pending
 from coord_core.machine.session_cleanup import SessionCleanup
 from coord_core.machine.topics.topics import Topics
 from coord_core.machine.values.counters import Counter, Counters
@@ -102,7 +105,7 @@ _CANCELLED = NotGranted("cancelled")
 #: Scanning this many items takes as long as changing one.
 _SCANS_PER_CHANGE = 8
 
-_AGELESS_KINDS = frozenset({Value.kind, Counter.kind, Stream.kind})
+_AGELESS_KINDS = frozenset({Value.kind, Counter.kind, Stream.kind, Key.kind})
 
 _canonical_encoder = msgspec.msgpack.Encoder(order="deterministic")
 
@@ -130,7 +133,8 @@ class Machine:
         self._parking = Parking(context)
         self._semaphores = Semaphores(context)
         limiters = Limiters(context)
-        self._admission = Admission(context, self._parking, self._locks, self._semaphores, limiters, self._values)
+        self._pending = Pending(context, self._values)
+        self._admission = Admission(context, self._parking, self._locks, self._semaphores, limiters, self._values, self._pending)
         self._read_write_locks = ReadWriteLocks(context)
         # All resource types, in the order in which they clean up after an ended client process.  The order must never change: add
         # new ones at the end.  Streams are first, so that an ending session is not notified of the entry's other changes.
@@ -152,6 +156,8 @@ class Machine:
             self._parking.rooms,
             self._parking.scheduler,
             JobQueues(context, self._parking.tables),
+            self._pending,
+            Outboxes(context, self._pending.tables, self._values, self._parking.scheduler.has_waiting),
         )
         self._registry = ResourceRegistry(resources)
         # The resource types that have wait queues.
@@ -277,7 +283,9 @@ class Machine:
 
     def depends_on_time(self) -> bool:
         """Whether the state has a timer, or a resource that shows its age, such as a held lock."""
-        return bool(self._timers) or any(names for kind, names in self._names.by_kind.items() if kind not in _AGELESS_KINDS)
+        if self._timers or self._pending.tables.messages:
+            return True
+        return any(names for kind, names in self._names.by_kind.items() if kind not in _AGELESS_KINDS)
 
     def session_ids(self) -> list[SessionId]:
         """Return the ids of all sessions, for the leases of a new leader."""
@@ -374,9 +382,10 @@ class Machine:
         """Return about how large a snapshot would be.  It uses only totals, so it misses long labels and the like."""
         capacities = self.capacities()
         contents = capacities["value_bytes"].used + capacities["path_bytes"].used + self._streams.ring_bytes
+        contents += self._pending.tables.bytes
         small_rows = capacities["paths"].used + self._published.count
         large_rows = self.session_count() + sum(self.waiters_by_kind().values()) + self._parking.tables.pieces
-        large_rows += len(self._locks.last_runs.newer) + len(self._locks.last_runs.older)
+        large_rows += len(self._locks.last_runs.newer) + len(self._locks.last_runs.older) + len(self._pending.tables.forgettable)
         return contents + 24 * small_rows + 128 * large_rows
 
     def capacities(self) -> Mapping[str, Capacity]:

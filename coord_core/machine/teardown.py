@@ -17,6 +17,7 @@ from coord_core.machine.machine import Machine
 from coord_core.machine.parking.jobs import JobQueue
 from coord_core.machine.parking.parking_tables import ParkingTables
 from coord_core.machine.parking.rooms import Room
+from coord_core.machine.values.values import ignore_end
 
 #: Freeing this many cached responses takes as long as freeing one held lock.
 _RESPONSES_PER_ITEM = 8
@@ -38,6 +39,9 @@ def tear_down(machine: Machine, budget: int) -> bool:
     budget -= _drop_items(machine._parking.scheduler._by_done, budget)
     budget -= _drop_sorted(machine._parking.scheduler._by_label, budget)
     budget -= _drop_parked(machine._parking.tables, budget)
+    pending = machine._pending.tables
+    for items in (pending.places, pending.by_task_id, pending.paths, pending.forgettable):
+        budget -= _drop_sorted(items, budget)
     streams = machine._streams
     for table in (
         machine._elections._candidacies,
@@ -49,6 +53,7 @@ def tear_down(machine: Machine, budget: int) -> bool:
         machine._locks._last_holders.older,
         machine._locks.last_runs.newer,
         machine._locks.last_runs.older,
+        machine._entry.awaited_locks.callbacks,
         machine.logs,
         streams._of_attachment,
         streams.by_name,
@@ -63,6 +68,7 @@ def tear_down(machine: Machine, budget: int) -> bool:
         return True
     # Break the machine's own reference cycles, which go through its tables of handlers.
     registry = machine._registry
+    machine._values.on_value_ended = ignore_end
     machine._commands.clear()
     machine._operations.clear()
     machine._queries.clear()

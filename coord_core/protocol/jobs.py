@@ -107,6 +107,9 @@ class AcquireAll(OperationStruct, frozen=True, tag=46):
     #: Moments by each of which the job had been called.  It is refused if one of them is before `LockRelease.served` of the last
     #: run under its first need.
     called: tuple[Moment, ...] = ()
+    #: `queued` is the key and the ticket of a call (`pending`).  Refuse the job if a later call has replaced it.  A grant ends that
+    #: pending call even without this.
+    in_order: bool = False
 
     @property
     def held_paths(self) -> list[str]:
@@ -158,14 +161,15 @@ class AllGranted(ResultStruct, frozen=True, tag=44):
 class Blocked(ResultStruct, frozen=True, tag=45):
     """The job cannot start.  Expected, so not an error."""
 
-    #: "done": it is done already.  "served": another job has done its work.  "copy": a copy of it runs.  None of these is parked.
+    #: "done": it is done already.  "served": another job has done its work.  "replaced": a later call does its work.
+    #: "copy": a copy of it runs.  None of these is parked.
     #: "full": a lock is held or closed, or a semaphore lacks permits.  "paused".  "rate".  "parked": other jobs go first.
     #: For `Retake` also "revoked": an operator stops the job.
     reason: str
     #: What is in the way.
     path: str = ""
     #: For "full" and "copy": the holder, or the last holder of a closed lock.  Of a semaphore: the copy, or else the oldest holder.
-    #: For "served": the job that has done the work.
+    #: For "served": the job that has done the work.  For "replaced": an owner with only the label of that call.
     holder: Owner | None = None
     #: The number of other jobs that wait under its key.
     waiting: int = 0

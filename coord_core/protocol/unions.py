@@ -23,6 +23,7 @@ from coord_core.protocol import (
     locks,
     operations,
     parking,
+    pending,
     queries,
     read_write,
     remote_calls,
@@ -87,6 +88,13 @@ Operation = (
     | jobs.Recheck
     | jobs.Expire
     | jobs.Pause
+    | pending.PutCall
+    | pending.KeepDuplicate
+    | pending.DeleteCall
+    | pending.RevokeCalls
+    | pending.TakeCalls
+    | pending.SettleCalls
+    | pending.ResendCalls
     | streams.Subscribe
     | streams.Unsubscribe
     | operations.AcquireFor
@@ -125,6 +133,10 @@ Result = (
     | jobs.Rechecked
     | jobs.Expired
     | jobs.Paused
+    | pending.CallPut
+    | pending.CallRefused
+    | pending.CallsTaken
+    | pending.CallsChanged
     | streams.Subscribed
     | streams.Joined
     | streams.Updated
@@ -160,6 +172,10 @@ Query = (
     | parking.ParkingFetch
     | parking.ParkedScan
     | jobs.PauseInfo
+    | pending.PendingInfo
+    | pending.PendingList
+    | pending.PendingScan
+    | pending.OutboxInfo
     | queries.PathInfo
     | queries.SessionInfo
 )
@@ -186,6 +202,9 @@ Answer = (
     | parking.ParkingFetched
     | parking.ParkedPage
     | jobs.PauseState
+    | pending.PendingKey
+    | pending.PendingPage
+    | pending.OutboxState
     | queries.PathState
     | queries.SessionState
     | results.Failed
@@ -205,6 +224,7 @@ Change = (
     | topics.MessagePublished
     | topics.TopicDeleted
     | topics.ConsumerLeft
+    | pending.OutboxChanged
 )
 
 
@@ -246,6 +266,8 @@ FREEING: frozenset[type] = frozenset(
         parking.CallNext,
         parking.ParkingCommit,
         parking.ParkingRelease,
+        pending.DeleteCall,
+        pending.SettleCalls,
         streams.Unsubscribe,
         operations.Cancel,
         operations.ReleaseFor,

@@ -39,6 +39,7 @@ from coord_core.protocol.jobs import AcquireAll, Retake
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.messages import KeptAlive
 from coord_core.protocol.operations import AcquireFor, Cancel
+from coord_core.protocol.pending import CallsTaken
 from coord_core.protocol.ranges import RequestRanges
 from coord_core.protocol.read_write import ReadWriteAcquire
 from coord_core.protocol.remote_calls import WorkCancel, WorkScheduled, WorkSubmit
@@ -58,7 +59,7 @@ _CUSTOM_TIMEOUT_TYPES = _WAITING_TYPES | _ANNOUNCING_TYPES | _NO_TIMEOUT_TYPES |
 #: The acquire operations for locks that one process cannot hold twice.
 _LOCK_ACQUIRE_TYPES = frozenset({LockAcquire, ReadWriteAcquire})
 #: Large responses, which contain values or lists of subscribers. The cluster stores only a limited number of bytes of them.
-_LARGE_RESULT_TYPES = frozenset({ValueConflict, Joined, Announced})
+_LARGE_RESULT_TYPES = frozenset({ValueConflict, Joined, Announced, CallsTaken})
 
 #: The deadlines of completed calls are purged when there are more deadlines than this number plus twice the number of open calls.
 _PURGE_THRESHOLD = 1024

@@ -130,6 +130,20 @@ LOCK_ORDER_WORK_MAX = 400
 #: A late turn pauses its route: the route gets no new turns.  Each further pause is twice as long, up to this time.
 ROUTE_PAUSE_MS_MAX = 30_000
 
+# The limits of pending calls (`pending/`).  They are kept in memory, and take no room from parked messages.
+
+#: Maximum number and size of their messages.  Beyond that, publishers send their calls themselves.
+PENDING_MESSAGES_MAX = 200_000
+PENDING_BYTES_MAX = 256 * 1024 * 1024
+#: The state has at most this many keys without a message.  It forgets the one that has not changed for the longest time.
+PENDING_KEYS_KEPT = 200_000
+#: While a message of a key is on its way, the next one is sent after a pause, which doubles between these bounds.
+SEND_PAUSE_MS_MIN, SEND_PAUSE_MS_MAX = 1_000, 32_000
+#: Calls that have ended are handed out at multiples of this time.
+ENDED_BATCH_MS = 500
+#: One `ResendCalls` passes over at most this many calls whose jobs are parked.
+PARKED_SKIPPED_MAX = 200
+
 #: Maximum for timeouts and for TTLs of values, in cluster time: ten years.
 DURATION_MS_MAX = 10 * 365 * 24 * 3600 * 1000
 

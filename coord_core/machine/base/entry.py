@@ -4,7 +4,7 @@ There is one such record for each machine, and each entry resets it.  All code t
 here.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
@@ -110,7 +110,7 @@ class AwaitedLocks:
     decides which pieces of work can continue.  If no work is parked, this costs one check of an empty dict.
     """
 
-    __slots__ = ("changed", "rooms", "watched")
+    __slots__ = ("callbacks", "changed", "rooms", "watched")
 
     def __init__(self) -> None:
         #: The paths of the locks that parked messages are waiting for.  `parking_tables` maintains this table.
@@ -119,15 +119,21 @@ class AwaitedLocks:
         self.rooms: Mapping[str, Room] = {}
         #: Maps the path of each lock that changed in the current log entry to the number of times that the entry granted the lock.
         self.changed: dict[str, int] = {}
+        #: For the locks that pending calls wait for: what to call at the lock's next change.  `pending` maintains this table.
+        self.callbacks: dict[str, Callable[[], None]] = {}
 
     def granted(self, path: str) -> None:
         if path in self.watched:
             self.changed[path] = self.changed.get(path, 0) + 1
+        if path in self.callbacks:
+            self.callbacks[path]()
 
     def may_have_capacity(self, path: str) -> None:
         """Report that a lock or semaphore may have free capacity."""
         if path in self.watched or path in self.rooms:
             self.changed.setdefault(path, 0)
+        if path in self.callbacks:
+            self.callbacks[path]()
 
     def wake_jobs(self, path: str) -> None:
         """Report that the jobs that wait for a path may be able to go on."""

@@ -21,6 +21,7 @@ import msgspec
 from coord_core.machine.base import failures
 from coord_core.machine.base.bounds import ANSWER_BYTES_MAX, ANSWERED_RANGES_MAX, NUMBER_MAX
 from coord_core.protocol.commands import WINDOW_FULL
+from coord_core.protocol.pending import CallsTaken
 from coord_core.protocol.ranges import RequestRanges
 from coord_core.protocol.results import Failed
 from coord_core.protocol.streams import Announced, AnnouncedStruct, Joined, Updated
@@ -35,7 +36,7 @@ _ANSWER_ROW_BYTES = 16
 _RANGE_ROW_BYTES = 12
 
 #: Response types that can be large: `record` counts their bytes.
-LARGE_ANSWERS = frozenset({ValueConflict, Joined, Updated, Announced})
+LARGE_ANSWERS = frozenset({ValueConflict, Joined, Updated, Announced, CallsTaken})
 #: The approximate size of one subscriber's id in a response that lists subscribers.
 _SUBSCRIPTION_BYTES = 9
 
@@ -169,4 +170,6 @@ class RequestWindow:
 def _large_response_bytes(answer: Result | None) -> int:
     if type(answer) is ValueConflict:
         return len(answer.value)
+    if type(answer) is CallsTaken:
+        return sum(len(call.path) + len(call.message) for call in answer.calls)
     return _SUBSCRIPTION_BYTES * len(answer.audience) if isinstance(answer, AnnouncedStruct) else 0

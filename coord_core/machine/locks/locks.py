@@ -317,7 +317,7 @@ class Locks(Claims[Lock]):
         assert claim.attachment.alive, "a waiter leaves its queue in the entry that ends its attachment"
         claim.token = FencingToken(entry.index)
         put(self._held, claim.attachment.id, claim.request, claim)
-        if entry.awaited_locks.watched:
+        if entry.awaited_locks.watched or entry.awaited_locks.callbacks:
             entry.awaited_locks.granted(claim.path)
         if self._streams.by_name:
             self._streams.emit((Lock.kind, claim.path), LockChanged(self._describe_holder_or_waiter(claim)))

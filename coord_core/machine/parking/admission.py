@@ -30,6 +30,7 @@ from coord_core.machine.parking.jobs import Job, JobQueue, Progress, route_path,
 from coord_core.machine.parking.key_queues import KeyQueue, Lot, Piece
 from coord_core.machine.parking.parking import Parking
 from coord_core.machine.parking.parking_queries import check_message, check_names, size_of
+from coord_core.machine.pending.pending import Pending
 from coord_core.machine.values.values import Values
 from coord_core.protocol.base import PATH_BYTES_MAX, Owner
 from coord_core.protocol.jobs import (
@@ -76,6 +77,7 @@ class Admission:
         "_locks",
         "_names",
         "_parking",
+        "_pending",
         "_rooms",
         "_scheduler",
         "_semaphores",
@@ -84,8 +86,16 @@ class Admission:
     )
 
     def __init__(
-        self, context: Context, parking: Parking, locks: Locks, semaphores: Semaphores, limiters: Limiters, values: Values
+        self,
+        context: Context,
+        parking: Parking,
+        locks: Locks,
+        semaphores: Semaphores,
+        limiters: Limiters,
+        values: Values,
+        pending: Pending,
     ) -> None:
+        self._pending = pending
         self._entry, self._names = context.entry, context.names
         self._parking, self._tables, self._rooms, self._scheduler = parking, parking.tables, parking.rooms, parking.scheduler
         self._locks, self._semaphores, self._limiters, self._values = locks, semaphores, limiters, values
@@ -118,6 +128,9 @@ class Admission:
         if operation.called and (served := self._find_server(operation)) is not None:
             self._end_turn(lot, operation)
             return served
+        if operation.in_order and (replaced := self._refuse_outdated(operation)) is not None:
+            self._end_turn(lot, operation)
+            return replaced
         for need in operation.needs:
             self._adjust(need)
         answer = self._find_copy(operation) or self._decide(operation, lot, queue)
@@ -150,6 +163,13 @@ class Admission:
         path = operation.needs[0].path
         server = self._locks.last_runs.find_server(path, operation.called)
         return None if server is None else Blocked("served", path, server)
+
+    def _refuse_outdated(self, operation: AcquireAll) -> Blocked | None:
+        """Return the answer if a later call has replaced the job."""
+        if operation.queued is None:
+            return None
+        successor = self._pending.refuse(*operation.queued, operation.owner.label)
+        return None if successor is None else Blocked("replaced", holder=Owner("", 0, successor))
 
     def _find_copy(self, operation: AcquireAll) -> Blocked | None:
         """Return the answer if a copy of the job runs.  If that leaves no capacity, the job can wait for it as for any holder."""
@@ -282,6 +302,7 @@ class Admission:
                 assert not isinstance(granted, Failed | NotGranted | None), "it has capacity, and its path was checked"
         if operation.queued is not None:
             self._values.delete(ValueDelete(*operation.queued))
+            self._pending.on_started(*operation.queued, operation.owner.label, in_order=operation.in_order)
         return None
 
     def _counts_as_turn(self, operation: AcquireAll) -> bool:

@@ -225,6 +225,11 @@ class Scheduler(WithoutHolders):
                 count += 1
         return count
 
+    def has_waiting(self, path: str, label: str) -> bool:
+        """Return whether a job with this label waits in a lot."""
+        found = next(self._by_label.since((path, label)), None)
+        return found is not None and found[:2] == (path, label)
+
     def _expire(self, job: Job) -> None:
         lot = self._tables.lot_for_update(job.queue)
         self._names.will_change(job.name, job)

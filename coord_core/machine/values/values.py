@@ -4,7 +4,7 @@ The version is the index of the entry that wrote the value.  So a deleted and re
 Version 0 means that there is no value.  A value doesn't belong to a session: it stays when its writer ends.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, ClassVar
 
@@ -66,8 +66,12 @@ _decode = msgspec.msgpack.Decoder(list[ValueRow]).decode
 _ROW_BYTES = 16
 
 
+def ignore_end(path: str, has_expired: bool) -> None:
+    """The default of `Values.on_value_ended`."""
+
+
 class Values(WithoutHolders):
-    __slots__ = ("_bytes", "_count", "_entry", "_names", "_published", "_streams", "_timers")
+    __slots__ = ("_bytes", "_count", "_entry", "_names", "_published", "_streams", "_timers", "on_value_ended")
 
     named = Value
 
@@ -80,6 +84,8 @@ class Values(WithoutHolders):
         self._count = 0
         # The total size of all values, in bytes.
         self._bytes = 0
+        #: Called with the path of a value that was deleted or overwritten (False), or has expired (True).
+        self.on_value_ended: Callable[[str, bool], None] = ignore_end
 
     @property
     def operations(self) -> Mapping[type[Any], OperationHandler]:
@@ -144,6 +150,7 @@ class Values(WithoutHolders):
         if value is not None:
             self._cancel_timer(value)
             self._remove_value(operation.path, value)
+            self.on_value_ended(operation.path, False)
         return _DONE
 
     # --- writing and expiry -------------------------------------------------------------------------------------------------------
@@ -160,6 +167,8 @@ class Values(WithoutHolders):
     def _write(self, value: Value, operation: ValueSet) -> ValueWritten:
         if value.timer is not None:
             self._cancel_timer(value)
+        if value.version:
+            self.on_value_ended(operation.path, False)
         value.content = operation.value
         value.version = self._entry.index
         if operation.ttl_ms is not None:
@@ -174,6 +183,7 @@ class Values(WithoutHolders):
         assert found is value, "a value's timer ends with the value"
         value.timer = None
         self._remove_value(path, value)
+        self.on_value_ended(path, True)
 
     def _remove_value(self, path: str, value: Value) -> None:
         self._names.drop(path)

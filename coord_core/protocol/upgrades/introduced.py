@@ -257,7 +257,27 @@ Retake owner permits lost own_lock checks_label
 HeldPermits path amount limit token
 Moment clock clock_us wall_us
 LockRelease served
-AcquireAll called
+AcquireAll called in_order
+PendingCall id task_id route message lock marker lot label expires reports_end
+PutCall path outbox call projects delay_ms window max_wait_ms ticket is_retry
+KeepDuplicate path version outbox call delay_ms outlives_value
+DeleteCall path id
+RevokeCalls path task_ids
+TakeCalls path route ended calls_max
+CallName path ticket
+SettleCalls path returned done
+ResendCalls path route before_ms calls_max
+CallPut outcome ticket delay_ms
+CallRefused project window
+TakenCall path ticket message is_copy has_waited end
+CallsTaken calls
+CallsChanged tickets has_more
+OutboxChanged
+PendingInfo path
+PendingList path after
+PendingScan path after
+OutboxInfo path after
+Subscribe.kind = outbox
 """
 
 INTRODUCED: Mapping[int, str] = {

@@ -18,5 +18,5 @@ def without_optional_fields[T](record: T) -> T:
         case LockRelease():
             return replace(record, served=None)
         case AcquireAll():
-            return replace(record, called=())
+            return replace(record, called=(), in_order=False)
     return record
