@@ -79,7 +79,8 @@ Other limits refuse no request, but drop or postpone something:
 - The last finished run is remembered for LAST_RUNS_KEPT (10,000) locks or more.  A job has at most MOMENTS_MAX (4) moments.
 - Pending calls have at most PENDING_MESSAGES_MAX (200,000) messages with PENDING_BYTES_MAX (256 MiB).  Publishers send
   further ones.  Of the keys without a message, the last PENDING_KEYS_KEPT (200,000) are remembered.
-- A pending call is resent COPIES_MAX (50) times.
+- A pending call is resent COPIES_MAX (50) times.  One `ResendCalls` passes over PARKED_SKIPPED_MAX (200) parked calls.
+- While a message of a key is on its way, the next one waits for at most SEND_PAUSE_MS_MAX (32,000) ms.
 - A session with NOTICES_MAX (1,000) revocations gets no notice of further breaks and transfers that don't wait.
 - An entry fires at most TIMERS_FIRED_MAX (1,000) timers.  The next entries fire the rest.  A job's timer counts as several.
 - An entry changes about ENTRY_WORK_MAX (2,000) items besides those that its command names.  Later entries do the rest.

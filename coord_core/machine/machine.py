@@ -393,6 +393,10 @@ class Machine:
         topics = Capacity(len(self._topics.by_number), TOPICS_MAX)
         return {**self._values.capacities(), **self._names.capacities(), "topics": topics}
 
+    def pending_usage(self) -> tuple[int, int]:
+        """Return the number and the size of the messages of pending calls.  They are no capacity: their limits refuse nothing."""
+        return self._pending.tables.messages, self._pending.tables.bytes
+
     @property
     def streams(self) -> Streams:
         """The changes of resources, for subscribers.  Read-only."""

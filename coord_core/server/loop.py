@@ -233,6 +233,10 @@ class NodeLoop:
         """Return the usage of the cluster's limits.  Empty while the state is being loaded."""
         return {} if self._replica.is_loading else self._replica.machine.capacities()
 
+    def pending_usage(self) -> tuple[int, int]:
+        """Return the number and the size of the messages of pending calls.  Zeros while the state is being loaded."""
+        return (0, 0) if self._replica.is_loading else self._replica.machine.pending_usage()
+
     # --- incoming events ----------------------------------------------------------------------------------------------------------
 
     def take(self, connection: int, requests: Sequence[Submit | KeepAlive | Ask | Administer], rights: Rights) -> None:

@@ -312,7 +312,7 @@ class MemberNode:
 
     def activity(self) -> Activity:
         """Return the data for monitoring."""
-        return Activity(self.status(), *self._loop.census(), self._loop.capacities(), self._loop.stats)
+        return Activity(self.status(), *self._loop.census(), self._loop.capacities(), self._loop.stats, self._loop.pending_usage())
 
     def state_hashes(self) -> StateHashes:
         """Return the last hashes of the state, for standbys."""

@@ -15,6 +15,7 @@ from coord_core.protocol import (
     locks,
     operations,
     parking,
+    pending,
     queries,
     read_write,
     remote_calls,
@@ -31,7 +32,7 @@ ROWS: dict[str, set[type]] = {
     "see the nodes, their health and their metrics": set(),
     "see the nodes on the web page, and the metrics of topics": set(),
     "see names of locks, elections, groups and topics on the web page": set(),
-    "see locks, elections, groups and parked work": {
+    "see locks, elections, groups, parked work and pending calls": {
         locks.LockInfo,
         queries.PathInfo,
         locks.LockList,
@@ -45,6 +46,9 @@ ROWS: dict[str, set[type]] = {
         parking.ParkedList,
         parking.ParkingFetch,
         jobs.PauseInfo,
+        pending.PendingInfo,
+        pending.PendingList,
+        pending.OutboxInfo,
     },
     "read and watch values, counters and topics": {
         values.ValueGet,
@@ -104,6 +108,16 @@ ROWS: dict[str, set[type]] = {
         parking.ParkingCommit,
         jobs.Recheck,
         jobs.Expire,
+    },
+    "make, read, send and delete pending calls": {
+        pending.PutCall,
+        pending.KeepDuplicate,
+        pending.PendingScan,
+        pending.TakeCalls,
+        pending.SettleCalls,
+        pending.ResendCalls,
+        pending.DeleteCall,
+        pending.RevokeCalls,
     },
     "continue a detached session": {commands.OpenDetached, commands.HandOff, commands.ExtendDetached},
     "break a lock": {locks.LockBreak},

@@ -9,6 +9,7 @@ from msgspec import inspect
 
 from coord_core.access import FULL_RIGHTS, Rights, Role
 from coord_core.access.rights import paths_of, refusal, role_for, without_secrets
+from coord_core.protocol import pending
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.base import Owner
 from coord_core.protocol.bus import Station, station_of
@@ -33,6 +34,7 @@ NO_PATHS = {
     "AddAccess.role",
     "Attempt.instance",
     "CallNext.key",
+    "DeleteCall.id",
     "Expire.labels",
     "GroupCursor.name",
     "ListCursor.after",
@@ -43,25 +45,37 @@ NO_PATHS = {
     "Need.kind",
     "OpenDetached.token_name",
     "OpenSession.token_name",
+    "OutboxInfo.after",
     "Owner.host",
     "Owner.label",
     "Park.id",
     "Park.key",
     "ParkedList.key",
     "ParkingInfo.after",
+    "PendingCall.id",
+    "PendingCall.label",
+    "PendingCall.route",
+    "PendingCall.task_id",
+    "PendingList.after",
+    "PendingScan.after",
     "PieceName.id",
     "PieceName.key",
+    "PutCall.projects",
+    "PutCall.window",
     "Recheck.after",
     "RecordCredentials.fingerprints",
     "RecordLostWrites.cluster_id",
     "RecordLostWrites.kept",
     "RecordLostWrites.node",
+    "ResendCalls.route",
     "RevokeAccess.name",
+    "RevokeCalls.task_ids",
     "ScanCursor.key",
     "Sender.name",
     "Sender.stored_hash",
     "SessionList.token_name",
     "Subscribe.kind",
+    "TakeCalls.route",
     "TopicClaim.group",
     "TopicCommit.group",
     "TopicGroupDelete.group",
@@ -147,6 +161,37 @@ def test_client_may_subscribe_to_calls_of_a_group_at_its_namespace_root() -> Non
     assert refusal(worker, Subscribe("work", "/shop@7")) is None
     assert refusal(worker, Subscribe("work", "/shopping@7")) is not None
     assert refusal(worker, Subscribe("value", "/shop@7")) is not None
+
+
+def requests_about_calls(path):
+    """Return the requests of the namespace /shop in which one path is this one."""
+    call = pending.PendingCall("id", "task", "route", b"message")
+    calls = [msgspec.structs.replace(call, **{field: path}) for field in ("lock", "marker", "lot")]
+    puts = [(path, "/shop/outbox", call), ("/shop/key", path, call), *(("/shop/key", "/shop/outbox", each) for each in calls)]
+    name = pending.CallName(path, 1)
+    return [
+        *(pending.PutCall(key, outbox, each, ("app",)) for key, outbox, each in puts),
+        *(pending.KeepDuplicate(key, 1, outbox, each) for key, outbox, each in puts),
+        pending.DeleteCall(path, "id"),
+        pending.RevokeCalls(path, ("task",)),
+        pending.TakeCalls(path, "route"),
+        pending.ResendCalls(path, "route", 1),
+        pending.SettleCalls(path),
+        pending.SettleCalls("/shop/outbox", returned=(name,)),
+        pending.SettleCalls("/shop/outbox", done=(name,)),
+        pending.PendingInfo(path),
+        pending.PendingList(path),
+        pending.PendingScan(path),
+        pending.OutboxInfo(path),
+        Subscribe(pending.OUTBOX, path),
+    ]
+
+
+@pytest.mark.parametrize("path", ["/", "/bank/", "/bank/key", "/shopping/", "/sho"])
+def test_pending_calls_of_another_namespace_cannot_be_listed_or_changed(path):
+    worker = Rights("worker", Role.OPERATE, ("/shop",))
+    assert [request for request in requests_about_calls(path) if refusal(worker, request) is None] == []
+    assert [request for request in requests_about_calls("/shop/") if refusal(worker, request) is not None] == []
 
 
 def test_read_role_cannot_access_the_secrets_of_a_message_bus() -> None:

@@ -36,6 +36,21 @@ from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
 from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit, ParkingRelease, PieceName, Purge, Unpark
+from coord_core.protocol.pending import (
+    OUTBOX,
+    SEND_AND_REGISTER,
+    CallName,
+    CallPut,
+    CallRefused,
+    DeleteCall,
+    KeepDuplicate,
+    PendingCall,
+    PutCall,
+    ResendCalls,
+    RevokeCalls,
+    SettleCalls,
+    TakeCalls,
+)
 from coord_core.protocol.read_write import ReadWriteAcquire, ReadWriteRelease
 from coord_core.protocol.remote_calls import WorkAwait, WorkBegin, WorkCancel, WorkFinish, WorkSubmit
 from coord_core.protocol.semaphores import SemaphoreAcquire, SemaphoreRelease, SemaphoreSetLimit
@@ -175,7 +190,9 @@ def _counter_set(it: Everything) -> GeneratedRequest:
 
 
 def _subscribe(it: Everything) -> GeneratedRequest:
-    kind = it.random.choice(("lock", "value", "counter", "election", "group", "topic", "parking", "parking", "work"))
+    kind = it.random.choice(("lock", "value", "counter", "election", "group", "topic", "parking", "parking", "work", OUTBOX))
+    if kind == OUTBOX:
+        return it.anyone(), Subscribe(kind, _outbox(it))
     if kind != "work":
         consumer = "-consumer" if kind in ("topic", "parking") and it.random.random() < 0.3 else ""
         return it.anyone(), Subscribe(kind + consumer, it.path(kind, 8 if kind == "parking" else 4))
@@ -396,6 +413,8 @@ def _need(it: Everything) -> Need:
 def _acquire_all(it: Everything) -> GeneratedRequest:
     """Return a new job, a parked one that comes back, or the release of a need of one that was granted."""
     draw = it.random
+    if draw.random() < 0.15:
+        return _start_call(it)
     chance = draw.random()
     if chance < 0.25:
         granted = it.among(AcquireAll, lambda job: isinstance(job.answer, AllGranted) and bool(job.operation.held_paths))
@@ -439,6 +458,96 @@ def _expire(it: Everything) -> GeneratedRequest:
 def _pause(it: Everything) -> GeneratedRequest:
     path = it.random.choice((it.path("pause", 2), it.path("semaphore")))
     return it.anyone(), Pause(path, it.random.choice((None, 0, 20, 200)), it.random.choice((0, 100)))
+
+
+# --- pending calls ---------------------------------------------------------------------------------------------------------------
+
+
+def _outbox(it: Everything) -> str:
+    return "/outbox/0" if it.random.random() < 0.95 else it.path("outbox", 2)
+
+
+def _route(it: Everything) -> str:
+    return it.random.choice(("fast", "fast", "fast", "slow"))
+
+
+def _task_id(it: Everything) -> str:
+    return f"task {it.random.randrange(12)}"
+
+
+def _pending_call(it: Everything) -> PendingCall:
+    draw = it.random
+    return PendingCall(
+        id=f"message {draw.randrange(8)}",
+        task_id=_task_id(it),
+        route=_route(it),
+        message=draw.randbytes(draw.choice((0, 3, 3, 3, 300))),
+        lock=draw.choice(("", it.path("lock", 6))),
+        marker=draw.choice(("", it.path("done"), it.path("value"))),
+        lot=it.path("parking", 3),
+        label=draw.choice(("", "one", "two")),
+        expires=draw.choice((0, 0, 0, 1, 2)),
+        reports_end=draw.random() < 0.8,
+    )
+
+
+def _put_call(it: Everything) -> GeneratedRequest:
+    """Return a new call, one that joins a window, or the registration of one that its publisher has sent."""
+    draw = it.random
+    chance = draw.random()
+    if chance < 0.2:
+        put = it.among(PutCall, lambda put: isinstance(put.answer, CallPut) and put.answer.outcome == SEND_AND_REGISTER)
+        call = replace(put.operation.call, message=b"")
+        return it.anyone(), replace(put.operation, call=call, ticket=put.answer.ticket, is_retry=draw.random() < 0.3)
+    if chance < 0.35:
+        put = it.among(PutCall, lambda put: isinstance(put.answer, CallRefused) and put.answer.window)
+        call = replace(put.operation.call, task_id=put.answer.window)
+        return it.anyone(), replace(put.operation, call=call, window=put.answer.window)
+    path = it.path("value") if draw.random() < 0.1 else it.path("key", 6)
+    projects = ("app",) if draw.random() < 0.9 else draw.choice((("other",), ("other", "app")))
+    times = draw.choice((0, 0, 10, 200)), draw.choice((None, None, "")), draw.choice((0, 50))
+    return it.anyone(), PutCall(path, _outbox(it), _pending_call(it), projects, *times)
+
+
+def _keep_duplicate(it: Everything) -> GeneratedRequest:
+    """Return a duplicate, or the write of a value that marks a task as queued."""
+    draw = it.random
+    if draw.random() < 0.4:
+        return it.anyone(), ValueSet(it.path("value"), b"", draw.choice((None, 30, 300)))
+    written = it.among(ValueSet, lambda written: True)
+    terms = _outbox(it), _pending_call(it), draw.choice((0, 0, 20)), draw.random() < 0.7
+    return it.anyone(), KeepDuplicate(written.operation.path, written.answer.version, *terms)
+
+
+def _start_call(it: Everything) -> GeneratedRequest:
+    put = it.among(PutCall, lambda put: isinstance(put.answer, CallPut))
+    call = put.operation.call
+    needs = (Need(LOCK, call.lock),) if call.lock else ()
+    job = AcquireAll(call.lot, "job a", call.id, Owner("host-0", 1, call.task_id), needs)
+    return it.anyone(), replace(job, queued=(put.operation.path, put.answer.ticket), in_order=it.random.random() < 0.9)
+
+
+def _delete_call(it: Everything) -> GeneratedRequest:
+    put = it.last(it.random.choice((PutCall, PutCall, KeepDuplicate))).operation
+    return it.anyone(), DeleteCall(put.path, put.call.id)
+
+
+def _revoke_calls(it: Everything) -> GeneratedRequest:
+    return it.anyone(), RevokeCalls(_outbox(it), (_task_id(it), _task_id(it)))
+
+
+def _take_calls(it: Everything) -> GeneratedRequest:
+    return it.anyone(), TakeCalls(_outbox(it), _route(it), it.random.random() < 0.4, it.random.choice((1, 100)))
+
+
+def _settle_calls(it: Everything) -> GeneratedRequest:
+    taken = it.among(TakeCalls, lambda taken: bool(taken.answer.calls))
+    names = tuple(CallName(call.path, call.ticket) for call in taken.answer.calls)
+    return it.anyone(), SettleCalls(taken.operation.path, *(((), names) if taken.operation.ended else (names, ())))
+
+
+def _resend_calls(it: Everything) -> GeneratedRequest:
+    return it.anyone(), ResendCalls(_outbox(it), _route(it), it.random.choice((5_000, 2**40)), it.random.choice((1, 100)))
 
 
 # --- all other operations ---------------------------------------------------------------------------------------------------------
@@ -519,6 +628,13 @@ OPERATIONS: dict[type, Callable[[Everything], GeneratedRequest]] = {
     Recheck: _recheck,
     Expire: _expire,
     Pause: _pause,
+    PutCall: _put_call,
+    KeepDuplicate: _keep_duplicate,
+    DeleteCall: _delete_call,
+    RevokeCalls: _revoke_calls,
+    TakeCalls: _take_calls,
+    SettleCalls: _settle_calls,
+    ResendCalls: _resend_calls,
 }
 
 for _kind in get_args(Operation):
@@ -530,4 +646,7 @@ _ACQUIRING_OPERATIONS = (LockAcquire, SemaphoreAcquire, ReadWriteAcquire, WorkSu
 #: More frequent too, because remote calls take several steps, and end early when their member does.
 _CALL_STEPS = (WorkBegin, WorkFinish)
 
-KINDS = (*OPERATIONS, *_ACQUIRING_OPERATIONS, *_ACQUIRING_OPERATIONS, *_CALL_STEPS, *_CALL_STEPS, *_CALL_STEPS)
+#: So are these, because most rules of pending calls need several calls of one key.
+_PENDING_STEPS = (PutCall, PutCall, TakeCalls)
+
+KINDS = (*OPERATIONS, *_ACQUIRING_OPERATIONS * 2, *_CALL_STEPS * 3, *_PENDING_STEPS)

@@ -8,12 +8,22 @@ from coord_core.machine import Machine
 from coord_core.machine.base.resources import Resource
 from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, AllGranted, Need, Pause, Wait
 from coord_core.protocol.parking import Park, ParkingClaim
+from coord_core.protocol.pending import PendingCall, PutCall, RevokeCalls
 from coord_core.protocol.topics import Retention, TopicClaim, TopicCreate, TopicPublish
 from tests.machine.driver import OWNER, Log, Process
 
 
 def park_job(process: Process, path: str) -> object:
     return process.call(AcquireAll(path, "key", "id", OWNER, (Need(LOCK, path + "/lock"),), wait=Wait(b"", replace=True)))
+
+
+def put_call(process: Process, path: str) -> object:
+    return process.call(PutCall(path, "/outbox", PendingCall("id", "task", "route", b"message"), ("app",), delay_ms=1))
+
+
+def end_call(process: Process, path: str) -> object:
+    put_call(process, path)
+    return process.call(RevokeCalls("/outbox", ("task",)))
 
 
 #: For each kind of resource: how a process acquires it or waits for it.
@@ -36,8 +46,10 @@ ACQUIRE_BY_KIND: dict[str, Callable[[Process, str], object]] = {
     "room": lambda process, path: process.call(Pause(path, 1_000)),
     "job": park_job,
     "job queue": park_job,
+    "pending": put_call,
+    "ended-call": end_call,
 }
-UNOWNED_KINDS = {"value", "counter", "bay", "once", "room", "job", "job queue"}
+UNOWNED_KINDS = {"value", "counter", "bay", "once", "room", "job", "job queue", "pending", "ended-call"}
 
 #: The setup that some kinds need first.  What it creates stays.
 SETUP_BY_KIND: dict[str, Callable[[Process, str], object]] = {
@@ -99,6 +111,16 @@ def test_locks_of_a_dead_session_pass_only_to_waiters_of_live_sessions(kind: str
     text = repr(resources(log.machine)[kind].state())
     assert f"({dead.attachment}, " not in text
     assert log.session(alive.session).holdings == (0 if kind == "rate limiter" else 1)
+
+
+@pytest.mark.parametrize("kind", ["pending", "ended-call"])
+def test_calls_outlast_the_session_of_their_publisher(kind: str) -> None:
+    log = Log()
+    process = log.open()
+    ACQUIRE_BY_KIND[kind](process, "/key")
+    before = resources(log.machine)[kind].state()
+    process.expire()
+    assert resources(log.machine)[kind].state() == before != []
 
 
 @pytest.mark.parametrize("end", ENDS)

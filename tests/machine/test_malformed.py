@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord_core.machine import Machine
+from coord_core.protocol import pending
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import (
     CloseAttachment,
@@ -18,6 +19,7 @@ from coord_core.protocol.commands import (
     SetMachineVersion,
     Tick,
 )
+from coord_core.protocol.jobs import AcquireAll
 from coord_core.protocol.locks import LockAcquire, LockInfo, LockRelease
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
 from coord_core.protocol.queries import SessionInfo
@@ -25,7 +27,8 @@ from coord_core.protocol.topics import Message, TopicAppend
 from coord_core.protocol.unions import Call, Command
 from coord_core.protocol.values import ValueDelete, ValueGet, ValueSet
 from coord_core.types import LogIndex
-from tests.machine.driver import OWNER
+from tests.machine.driver import OWNER, Log
+from tests.machine.snapshotting import restored, written
 from tests.simulator.invariants import check
 
 # The values that the codec accepts: any 64-bit integer, any text, any bytes.
@@ -78,6 +81,48 @@ def test_no_command_makes_the_machine_raise(entries: list[tuple[int, Command]]) 
         assert one.apply(LogIndex(index), time_ms, command) == other.apply(LogIndex(index), time_ms, command)
         check(one)
     assert one.digest() == other.digest()
+
+
+def mostly(usual, other):
+    """A request with many fields would hardly ever be valid if each of them could be anything."""
+    return st.integers(0, 9).flatmap(lambda number: other if number == 9 else st.sampled_from(usual))
+
+
+keys, outboxes, names = mostly(["/a", "/b"], texts), mostly(["/outbox"], texts), mostly(["x", "y"], texts)
+places, small = mostly(["", "/a", "/b"], texts), mostly([0, 0, 1, 100], integers)
+tickets = mostly(range(11, 20), integers)
+calls = st.builds(pending.PendingCall, names, names, names, contents, places, places, places, names, small)
+call_names = st.lists(st.builds(pending.CallName, keys, tickets), max_size=2).map(tuple)
+some_names = st.lists(names, max_size=3).map(tuple)
+pending_operations = st.one_of(
+    st.builds(pending.PutCall, keys, outboxes, calls, mostly([("app",)], some_names), small, st.none() | names, small),
+    st.builds(pending.PutCall, keys, outboxes, calls, st.just(("app",)), ticket=st.just(0) | tickets, is_retry=st.booleans()),
+    st.builds(pending.KeepDuplicate, keys, tickets, outboxes, calls, small, st.booleans()),
+    st.builds(pending.DeleteCall, keys, names),
+    st.builds(pending.RevokeCalls, outboxes, some_names),
+    st.builds(pending.TakeCalls, outboxes, names, st.booleans(), small),
+    st.builds(pending.SettleCalls, outboxes, call_names, call_names),
+    st.builds(pending.ResendCalls, outboxes, names, integers, small),
+    st.builds(
+        AcquireAll, st.just("/lot"), names, names, owners, st.just(()), queued=st.tuples(keys, tickets), in_order=st.booleans()
+    ),
+    st.builds(ValueSet, keys, contents, st.none() | small),
+    st.builds(LockAcquire, keys, st.just(0), owners),
+)
+
+
+@pytest.mark.more
+@given(st.lists(pending_operations, min_size=5, max_size=20), texts, texts)
+def test_no_request_about_pending_calls_makes_the_machine_raise(operations, path, after):
+    log = Log()
+    process = log.open()
+    for operation in operations:
+        log.time_ms += 50
+        assert process.call(operation).result is not None
+    for kind in (pending.PendingList, pending.PendingScan, pending.OutboxInfo):
+        log.machine.query(kind(path, after))
+    log.machine.query(pending.PendingInfo(path))
+    assert restored(written(log.machine)).digest() == log.machine.digest()
 
 
 @given(st.one_of(st.builds(LockInfo, texts, integers), st.builds(ValueGet, texts), st.builds(SessionInfo, ids)))

@@ -120,6 +120,17 @@ class Key(Named):
             self.has_waited = False
             self.is_starved = False
 
+    def check(self) -> None:
+        """Raise AssertionError if the key contradicts itself."""
+        tickets = [call.ticket for call in self.calls]
+        assert tickets == sorted(set(tickets)), f"the calls of {self.path} are out of order"
+        assert all(ticket >= self.started for ticket in tickets), f"{self.path} keeps a call after a later one has started"
+        assert tickets or self.started or self.ended, f"{self.path} remembers nothing"
+        assert self.newest is not None or not (self.previous or self.awaited_lock or self.is_starved or self.has_waited)
+        for call in self.calls:
+            assert call.was_sent or call.sent_ms is None
+            assert call.given.message or call.sent_ms is not None, f"nobody can send call {call.ticket} of {self.path}"
+
     # --- replacing ---------------------------------------------------------------------------------------------------------------
 
     def open_window(self, now_ms: int) -> Call | None:

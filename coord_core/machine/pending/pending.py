@@ -21,7 +21,7 @@ from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.pending.keys import Call, Key, KeyRow, key_row, restored_key
 from coord_core.machine.pending.tables import PendingTables
-from coord_core.machine.values.values import Values
+from coord_core.machine.values.values import Value, Values
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.parking import MESSAGE_BYTES_MAX
 from coord_core.protocol.pending import (
@@ -331,6 +331,16 @@ class Pending(WithoutHolders):
         for row in found:
             self.tables.restore(restored_key(row))
         return len(found)
+
+    def check(self) -> None:
+        self.tables.check()
+        for _, key in self._names.of_type(Key):
+            key.check()
+            if key.is_duplicate:
+                (call,) = key.calls
+                value = self._names.look_up(key.path)
+                assert isinstance(value, Value), f"the duplicate of {key.path} has outlived its value"
+                assert value.version == call.ticket, f"the duplicate of {key.path} belongs to an earlier value"
 
 
 def _is_latest(key: Key, ticket: int, *, is_retry: bool) -> bool:

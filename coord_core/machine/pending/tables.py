@@ -12,6 +12,7 @@ from coord_core.machine.base import failures
 from coord_core.machine.base.bounds import ENDED_BATCH_MS, PENDING_BYTES_MAX, PENDING_KEYS_KEPT, PENDING_MESSAGES_MAX
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.sorted_list import SortedList
+from coord_core.machine.locks.locks import Lock
 from coord_core.machine.pending.keys import Call, EndedCall, Key, ended_name, name_of
 from coord_core.protocol.pending import OUTBOX, REPLACED, OutboxChanged, PendingCall
 
@@ -112,7 +113,7 @@ class PendingTables:
         for place in places:
             self.places.add(place)
         for call in key.calls:
-            self.by_task_id.add((key.outbox, call.given.task_id, call.ticket, key.path))
+            self.by_task_id.add(_task_row(key, call))
             self._count(call, 1)
         if key.calls:
             self.paths.add(key.path)
@@ -127,7 +128,7 @@ class PendingTables:
         for place in places:
             self.places.remove(place)
         for call in key.calls:
-            self.by_task_id.remove((key.outbox, call.given.task_id, call.ticket, key.path))
+            self.by_task_id.remove(_task_row(key, call))
             self._count(call, -1)
         if key.calls:
             self.paths.remove(key.path)
@@ -151,7 +152,7 @@ class PendingTables:
 
     def is_locked(self, call: PendingCall) -> bool:
         """Whether the call's lock is held or closed."""
-        return bool(call.lock) and self._names.look_up(call.lock) is not None
+        return isinstance(self._names.look_up(call.lock), Lock)
 
     def wait_for_lock(self, key: Key, call: PendingCall) -> bool:
         """Let a key that is changing wait for a call's lock if that is taken; return whether it waits.
@@ -205,6 +206,33 @@ class PendingTables:
         self.messages += 1
         self.bytes += _size_of_ended(call)
         return place
+
+    def check(self) -> None:
+        """Raise AssertionError unless the tables follow from the keys and the ended calls."""
+        keys = [key for _, key in self._names.of_type(Key)]
+        ended = [call for _, call in self._names.of_type(EndedCall)]
+        calls = [(key, call) for key in keys for call in key.calls]
+
+        places = [place for key in keys for place in _places_of(key)]
+        assert list(self.places.since()) == sorted([*places, *map(_place_of_ended, ended)])
+        assert list(self.by_task_id.since()) == sorted(_task_row(key, call) for key, call in calls)
+        assert list(self.paths.since("")) == sorted(key.path for key in keys if key.calls)
+        assert list(self.forgettable.since()) == sorted((key.changed, key.path) for key in keys if _is_forgettable(key))
+        assert len(self.forgettable) <= PENDING_KEYS_KEPT
+
+        sizes = [_size_of(call.given) for _, call in calls if call.given.message]
+        sizes += map(_size_of_ended, ended)
+        assert (self.messages, self.bytes) == (len(sizes), sum(sizes))
+        assert self.messages <= PENDING_MESSAGES_MAX
+        assert self.bytes <= PENDING_BYTES_MAX
+
+        locks = sorted(key.awaited_lock for key in keys if key.awaited_lock)
+        assert sorted(self._entry.awaited_locks.callbacks) == locks
+        assert all(isinstance(self._names.look_up(lock), Lock) for lock in locks), "a key waits for a lock that is free"
+
+
+def _task_row(key: Key, call: Call) -> tuple[str, str, int, str]:
+    return key.outbox, call.given.task_id, call.ticket, key.path
 
 
 def _places_of(key: Key) -> list[Place]:

@@ -17,6 +17,7 @@ from coord_core.access import Role
 from coord_core.machine.topics.topics import Topics
 from coord_core.protocol.commands import OpenSession
 from coord_core.protocol.parking import PIECES_PURGED_MAX, Purge
+from coord_core.protocol.pending import RevokeCalls
 from coord_core.protocol.read_write import ReadWriteAcquire
 from coord_core.protocol.topics import Retention, TopicConfigure, TopicCreate, TopicDelete, TopicGroupDelete
 from coord_core.protocol.unions import Call
@@ -29,7 +30,7 @@ from coord_core.types import AttachmentId
 ALLOWANCE_SHARE = 3
 ALLOWANCE_BYTES_MIN = 256 * 1024
 
-#: The size of an accepted command.  A `Purge` has up to 100 keys and ids.
+#: The size of an accepted command.  A `Purge` has up to 100 keys and ids, and `RevokeCalls` up to 100 task ids.
 COMMAND_BYTES_MAX = 16 * 1024
 PURGE_BYTES_MAX = 256 * 1024
 
@@ -37,7 +38,7 @@ PURGE_BYTES_MAX = 256 * 1024
 WRITES_PER_PIECE = 8
 PURGERS_MAX = 64
 
-_ALWAYS = frozenset({OpenSession, TopicDelete, TopicGroupDelete, ValueDelete, Purge})
+_ALWAYS = frozenset({OpenSession, TopicDelete, TopicGroupDelete, ValueDelete, Purge, RevokeCalls})
 _AFTER_PURGE = frozenset({ValueSet, ValueDelete, ReadWriteAcquire})
 
 
@@ -52,7 +53,7 @@ class CleanupCommands:
         self._writes_left: dict[AttachmentId, int] = {}
 
     def accepts(self, proposal: Proposal, topics: Topics, free_bytes: int) -> bool:
-        bytes_max = PURGE_BYTES_MAX if proposal.kind is Purge else COMMAND_BYTES_MAX
+        bytes_max = PURGE_BYTES_MAX if proposal.kind in (Purge, RevokeCalls) else COMMAND_BYTES_MAX
         if len(proposal.raw) > bytes_max:
             return False
         command = proposal.command

@@ -156,6 +156,9 @@ def _capacity_metrics(activity: Activity) -> Iterator[Metric]:
     limits = {kind: capacity.limit for kind, capacity in activity.capacities.items()}
     yield _gauge_by_kind("coord_capacity_used", "Amount that the cluster stores, such as the number of values.", used)
     yield _gauge_by_kind("coord_capacity_max", "Amount that the cluster can store; it refuses requests for more.", limits)
+    messages, size = activity.pending_usage
+    yield _gauge("coord_pending_messages", "Number of messages of pending calls that the cluster stores.", messages)
+    yield _gauge("coord_pending_bytes", "Size of the messages of pending calls that the cluster stores.", size)
 
 
 def _disk_metrics(activity: Activity) -> Iterator[Metric]:

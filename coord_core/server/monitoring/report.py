@@ -27,6 +27,8 @@ class Activity:
     #: The usage of the cluster's limits, such as the number of values.
     capacities: Mapping[str, Capacity]
     stats: LoopStats
+    #: The number and the size of the messages of pending calls.
+    pending_usage: tuple[int, int] = 0, 0
 
 
 @dataclass(frozen=True, slots=True)

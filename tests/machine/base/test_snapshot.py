@@ -5,6 +5,7 @@ import random
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import pairwise
 
 import msgspec
 import pytest
@@ -14,9 +15,10 @@ from coord_core.machine import Machine, Snapshot, tear_down
 from coord_core.machine.base import snapshot_format
 from coord_core.machine.base.snapshot_format import CHUNK_BYTES_MAX, ChunkReader, ChunkWriter, Header
 from coord_core.protocol.base import Owner
-from coord_core.protocol.commands import CloseAttachment, OpenSession
+from coord_core.protocol.commands import CloseAttachment, OpenSession, SetMachineVersion
 from coord_core.protocol.locks import Granted, LockAcquire, LockInfo, LockRelease, LockState
 from coord_core.protocol.parking import Park
+from coord_core.protocol.pending import PendingCall, PutCall
 from coord_core.protocol.unions import Call, Operation, Result
 from coord_core.protocol.values import ValueSet
 from coord_core.types import AttachmentId, FencingToken, LogIndex, RequestNumber, SessionId
@@ -318,10 +320,12 @@ def test_teardown_leaves_nothing_for_the_garbage_collector() -> None:
     machine = Watched()
     gone = weakref.ref(machine)
     machine.apply(LogIndex(1), 0, OpenSession(5_000, OWNER))
+    machine.apply(LogIndex(2), 0, SetMachineVersion(Machine.VERSION_MAX))
     operations: tuple[Operation, ...] = (LockAcquire("/l", None, OWNER), LockAcquire("/l", 50, OWNER), ValueSet("/v", b"", 9))
+    operations += (PutCall("/key", "/outbox", PendingCall("id", "task", "route", b"message", lock="/l"), ("app",)),)
     for request, operation in enumerate(operations, 1):
         call = Call(SessionId(1), AttachmentId(1), RequestNumber(request), RequestNumber(0), (), operation)
-        machine.apply(LogIndex(1 + request), 0, call)
+        machine.apply(LogIndex(2 + request), 0, call)
     gc.collect()
     gc.disable()
     try:
@@ -346,6 +350,19 @@ def meet(process: Process, path: str) -> None:
 
 def park(process: Process, key: str) -> object:
     return process.call(Park("/lot", key, "piece", b"", "/lock"))
+
+
+def test_teardown_of_pending_calls_is_split_into_many_steps() -> None:
+    log = Log(check_every=1_000)
+    process = log.open()
+    for number in range(100):
+        process.call(PutCall(f"/{number}", "/outbox", PendingCall("id", "task", "route", b"x"), ("app",), delay_ms=number % 2))
+    tables = log.machine._pending.tables
+    sizes = []
+    while tear_down(log.machine, 5):
+        sizes.append(len(tables.places) + len(tables.by_task_id) + len(tables.paths) + len(tables.forgettable))
+    assert (sizes[0], sizes[-1]) == (300, 0)
+    assert max(before - after for before, after in pairwise(sizes)) == 5
 
 
 @pytest.mark.quick(1)

@@ -11,6 +11,7 @@ from coord_core.protocol.commands import OpenSession
 from coord_core.protocol.locks import LockAcquire, LockRelease
 from coord_core.protocol.messages import Submit
 from coord_core.protocol.parking import PieceName, Purge
+from coord_core.protocol.pending import CALLS_MAX, TEXT_BYTES_MAX, DeleteCall, RevokeCalls
 from coord_core.protocol.results import Failed, SessionOpened
 from coord_core.protocol.topics import Retention, TopicConfigure, TopicCreate, TopicDelete, TopicGroupDelete, TopicPublish
 from coord_core.protocol.values import ValueDelete, ValueSet
@@ -77,6 +78,13 @@ def test_new_session_can_free_space_until_a_majority_is_full(operation):
     cluster.measure(FULL, *cluster.followers)
     assert not cluster.accepts(operation)
     assert "delete a topic" not in cluster.result.message
+
+
+def test_new_session_can_delete_and_revoke_pending_calls():
+    cluster = Cluster()
+    cluster.session = cluster.driver.open(cluster.leader, connection=2)
+    assert cluster.accepts(DeleteCall("/key", "id"))
+    assert cluster.accepts(RevokeCalls("/outbox", ("t" * TEXT_BYTES_MAX,) * CALLS_MAX))
 
 
 def test_commands_that_free_nothing_are_refused_with_advice():

@@ -20,6 +20,7 @@ from coord_core.health.verdict import judge_own
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.messages import Refused
+from coord_core.protocol.pending import PendingCall, PutCall
 from coord_core.protocol.topics import TopicCommit, TopicPublish
 from coord_core.protocol.values import ValueDelete, ValueSet
 from coord_core.replica import Replica
@@ -159,6 +160,16 @@ async def test_metrics_report_the_used_capacity_and_its_limits(nodes: Nodes) -> 
         ("topics", 1, 10_000),
     ):
         assert await metrics(server, kind=kind) == {"coord_capacity_used": used, "coord_capacity_max": limit}, kind
+
+
+async def test_metrics_report_the_messages_of_pending_calls(nodes: Nodes) -> None:
+    [server] = await nodes.cluster("n1", http=ANYWHERE)
+    client = await RawClient.connect_and_greet(server.client_address)
+    put = PutCall("/key", "/outbox", PendingCall("id", "task", "route", bytes(10_000)), ("app",), delay_ms=1)
+    await client.do(call(await client.open_session(), 1, put))
+    found = await metrics(server)
+    assert found["coord_pending_messages"] == 1
+    assert 10_000 < found["coord_pending_bytes"] < 11_000
 
 
 async def test_topic_metrics_report_consumer_lag(nodes: Nodes) -> None:
