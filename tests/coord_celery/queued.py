@@ -107,4 +107,4 @@ def parked(app):
 
 def lock_of(task, *args, label="another"):
     """Return the lock of a call, as another task that blocks the call would hold it."""
-    return task.app.coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key(args, {})), label=label)
+    return task.app.coord_link.client().lock(task.coord_options.rules.gate_path(task.name, task.coord_key(args, {})), label=label)

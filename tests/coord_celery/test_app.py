@@ -52,7 +52,7 @@ def settings(app, **values):
 
 
 def test_init_app_is_idempotent(app):
-    """One link, one set of bootsteps: a second session in a worker would fence the first one's tasks."""
+    """One link, one set of bootsteps: a second session in a worker would stop the first one's tasks."""
     link = init_app(app).coord_link
     steps = set(app.steps["worker"])
     assert init_app(app).coord_link is link

@@ -175,7 +175,7 @@ def test_calls_still_wait_for_their_limit_and_run(app, ran, fill):
         ran.append("exported")
 
     fill()
-    with app.coord_link.client().semaphore(export.limited._gate_path("export", "*"), 1):
+    with app.coord_link.client().semaphore(export.limited.rules.gate_path("export", "*"), 1):
         export.delay()
         run_next(export)
     dispatch(app)

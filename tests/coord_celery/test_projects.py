@@ -50,7 +50,9 @@ def declare(cluster):
 
 
 def lock_of(task, *arguments):
-    return task._coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key(arguments, {})), label="its run")
+    return task.app.coord_link.client().lock(
+        task.coord_options.rules.gate_path(task.name, task.coord_key(arguments, {})), label="its run"
+    )
 
 
 def test_call_is_no_duplicate_of_another_projects_queued_task(declare, caplog):
@@ -80,16 +82,16 @@ def test_a_task_is_not_skipped_because_of_another_projects_cooldown(declare):
     lock.acquire()
     lock.release(quarantine=60)
     run_next(billing)
-    assert billing._coord_link.client().parking(parking_path(billing.app)).info().pieces == 1
+    assert billing.app.coord_link.client().parking(parking_path(billing.app)).info().pieces == 1
 
 
 def test_limited_task_waits_instead_of_skipping_if_another_project_holds_the_permit(declare):
     shop, billing = (declare(project, decorator=limited_task, limit=1, on_full="skip") for project in ("shop", "billing"))
     billing.delay()
-    permits = shop._coord_link.client().semaphore(shop.coord_options._gate_path(shop.name, "*"), 1, label="its run")
+    permits = shop.app.coord_link.client().semaphore(shop.coord_options.rules.gate_path(shop.name, "*"), 1, label="its run")
     with permits:
         run_next(billing)
-        assert billing._coord_link.client().parking(parking_path(billing.app)).info().pieces == 1
+        assert billing.app.coord_link.client().parking(parking_path(billing.app)).info().pieces == 1
     assert declare.ran == []
 
 
@@ -120,7 +122,7 @@ def test_reservation_or_holder_without_a_project_counts_as_a_duplicate_in_every_
 def test_task_waits_for_a_lock_held_by_another_project_regardless_of_on_conflict(declare, on_conflict):
     shop, billing = declare("shop"), declare("billing", on_conflict=on_conflict, wait_timeout=0.001)
     result = billing.delay()
-    lot = billing._coord_link.client().parking(parking_path(billing.app))
+    lot = billing.app.coord_link.client().parking(parking_path(billing.app))
     with lock_of(shop):
         run_next(billing)
         assert [piece.id for key in lot.info().keys for piece in lot.waiting(key.key)] == [result.id]
@@ -133,7 +135,7 @@ def dispatch():
     started = []
 
     def dispatch(task):
-        started.append(TaskDispatcher(task.app, SimpleNamespace(dispatcher_client=task._coord_link.client)))
+        started.append(TaskDispatcher(task.app, SimpleNamespace(dispatcher_client=task.app.coord_link.client)))
         started[-1].start()
 
     yield dispatch
@@ -157,10 +159,10 @@ def test_task_that_has_waited_goes_to_the_broker_of_its_own_project(declare, dis
         run_next(first)
         run_next(second)
         dispatch(first)
-        porter = first._coord_link.client().lock("/celery/apps/app/porter")
-        until(porter.holder, "the first project's worker sends what has waited")
+        dispatcher_lock = first.app.coord_link.client().lock("/celery/apps/app/porter")
+        until(dispatcher_lock.holder, "the first project's worker sends what has waited")
         dispatch(second)
-        until(porter.waiters, "the second project's worker stands by")
+        until(dispatcher_lock.waiters, "the second project's worker stands by")
     assert [run_next(task) for task in (first, second)] == ids
     assert sent == [(first.app, ids[0]), (second.app, ids[1])]
 
@@ -175,21 +177,21 @@ def left(declare, dispatch, monkeypatch):
         with lock_of(away, number):
             run_next(away)
     dispatch(here)
-    kept = KeptTasks.of_project(here.app, here._coord_link.client(), away._coord_link.settings.project)
-    waiting = here._coord_link.client().parking(parking_path(here.app))
+    kept = KeptTasks.of_project(here.app, here.app.coord_link.client(), away.app.coord_link.settings.project)
+    waiting = here.app.coord_link.client().parking(parking_path(here.app))
     until(lambda: len(kept) == 3 and not waiting.info().pieces, "they are put aside")
     return SimpleNamespace(here=here, away=away, ids=[result.id for result in results])
 
 
 def test_tasks_of_a_project_without_workers_wait_until_it_has_one(left, dispatch):
-    assert len(RefusedTasks(left.here.app, left.here._coord_link.client())) == 0
+    assert len(RefusedTasks(left.here.app, left.here.app.coord_link.client())) == 0
     dispatch(left.away)
     assert [run_next(left.away) for _ in left.ids] == left.ids
 
 
 def test_operator_sees_and_runs_tasks_of_a_project_without_workers(left):
     """The project's broker may have been replaced, so that none of its workers will ever start again."""
-    refused = RefusedTasks(left.here.app, left.here._coord_link.client())
+    refused = RefusedTasks(left.here.app, left.here.app.coord_link.client())
     tasks = list(refused)
     assert [(task.id, task.why) for task in tasks] == [
         (each, "it waits for a worker of its project, app@h:/2") for each in left.ids
@@ -204,10 +206,10 @@ def test_standby_worker_sends_tasks_that_were_set_aside_for_its_project(declare,
     monkeypatch.setattr("coord_celery.waiting.task_dispatcher.POLL_INTERVAL_S", 0.1)
     monkeypatch.setattr(TaskDispatcher, "_has_successor", lambda *_: False)
     here, away = declare("app", "memory://h/1"), declare("app", "memory://h/2")
-    porter = here._coord_link.client().lock("/celery/apps/app/porter")
+    dispatcher_lock = here.app.coord_link.client().lock("/celery/apps/app/porter")
     for task in (here, away):
         dispatch(task)
-        until(porter.holder, "the first one works")
+        until(dispatcher_lock.holder, "the first one works")
     result = away.delay()
     with lock_of(away):
         run_next(away)

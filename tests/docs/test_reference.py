@@ -27,6 +27,8 @@ OVERRIDES = {
         serialize set_downstream set_upstream shared_stream_key template_fields test_connection update_relative
     """,
 }
+#: Members that only the package's own modules use.
+INTERNAL = {"coord_celery": "coord_internals rules"}
 #: Modules and names that are public only because Airflow loads them by name.  DAGs do not import them.
 LOADED_BY_AIRFLOW = (
     *("get_provider_info", "hooks.coord.url_of", "links", "plugins", "queues", "triggers.keeper", "triggers.leader"),
@@ -55,7 +57,7 @@ def public_names() -> Iterator[str]:
 def missing_members(path: str) -> set[str]:
     """Return the public members of a class that the reference does not show."""
     kind = find(path)
-    shown = {*listed()[path], *OVERRIDES.get(kind.package.name, "").split()}
+    shown = {*listed()[path], *OVERRIDES.get(kind.package.name, "").split(), *INTERNAL.get(kind.package.name, "").split()}
     if any(base.path == "coord_core.errors.CoordError" for base in kind.mro()):  # errors show each member once, in the base class
         bases = {base.path for base in kind.mro()}
         shown.update(*(members for other, members in listed().items() if find(other).path in bases))

@@ -40,7 +40,7 @@ conflict.  `messages/headers.py` has the plugin's headers, and `messages/task_me
 The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as job, need and route.
 
     guarded task   A singleton or a limited task.  Any other task is *plain*.
-    call           One `delay()` or `apply_async()`.  But `Run.is_call` means a direct or an eager call, which has no message.
+    call           One `delay()` or `apply_async()`.  But `Run.is_inline` means a direct or an eager call, which has no message.
     key            The text, made of a call's arguments, that names its lock.  But `Demand.key` and `ParkedHeader.key` name the
                    queue in which a message waits in the cluster.
     duplicate      A call that is dropped because a task with its key is queued or running (the task's options say which count).
@@ -76,8 +76,8 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     ticket         The place of a message in its worker's order of arrival (`pool/arrival_order.py`), or of a debounced call among
                    the calls of its key.
     slot           The part of a worker's shared memory in which one pool process, or *child*, records its session and its fence.
-    fence          A `LeaseFence`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.
-                   `Run.add_fence` sets it before the request for a lock, and `pool/watchdog.py` or `worker/stopper.py` enforces
+    fence          A `LossPolicy`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.
+                   `Run.watch_lease` sets it before the request for a lock, and `pool/watchdog.py` or `worker/stopper.py` enforces
                    it.  It has nothing to do with the fencing token.  With `RETAKE`, a run goes on (`running/retaking.py`).
     project        An app's name and broker.  Tasks of two projects share locks, but are never duplicates (`config/project.py`).
 """

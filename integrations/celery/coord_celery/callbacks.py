@@ -21,7 +21,7 @@ from coord_celery.definition.stacked import log_if_stacked
 from coord_celery.events.calls import calls
 from coord_celery.events.recorder import Recording
 from coord_celery.messages.copies import acknowledge_former
-from coord_celery.messages.headers import OBSERVED, PARKED_HEADER, forget_waiting, turn_keys
+from coord_celery.messages.headers import OBSERVED, PARKED_HEADER, forget_waiting, turn_queues
 from coord_celery.messages.stamps import stamp_in
 from coord_celery.messages.task_message import receive
 from coord_celery.pool import arrival_order
@@ -161,7 +161,7 @@ def _prepare_request(request: Any) -> bool:
     if is_guarded:
         request.request_dict.setdefault(DELIVERY, "")  # the runner tells by this field that a worker has received the message
         request.request_dict[OBSERVED] = True
-        arrival_order.give_ticket(request)
+        arrival_order.give_number(request)
         acknowledge_former(request.message)
     return True
 
@@ -170,7 +170,7 @@ def _end_waiting(request: Any, *, is_step: bool) -> None:
     """Give back the turn of a task that has waited, and is a plain task after a deploy."""
     fields = request.request_dict
     # The copy of a plain step waits for the step's own lock, and may be about to wait for it again.
-    if any(key.startswith(f"{pending.ROOT}/") for key in turn_keys(fields)):
+    if any(queue.startswith(f"{pending.ROOT}/") for queue in turn_queues(fields)):
         return
     acknowledge_former(request.message)
     abandon(request.task.app, fields)

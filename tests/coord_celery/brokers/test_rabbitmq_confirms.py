@@ -11,7 +11,7 @@ from coord_celery.brokers.rabbitmq.adapter import publishing as rabbitmq_publish
 from coord_celery.brokers.rabbitmq.adapter.publishing import Confirmation
 from coord_celery.brokers.rabbitmq.support import confirmation_of
 from coord_celery.cluster.link import AppLink
-from coord_celery.messages.stamps import RUN_STAMP, with_stamps
+from coord_celery.messages.stamps import WORKFLOW_STAMP, with_stamps
 from kombu import Queue
 from kombu.exceptions import OperationalError
 
@@ -90,7 +90,7 @@ def test_only_guarded_calls_and_steps_are_confirmed_and_all_share_one_connection
     plain.delay(2)
     assert confirmed == [*["sync"] * 5, "export", "coord.workflow"]
     assert relay.connections == 1
-    step = app.amqp.as_task_v2("id", "plain", **with_stamps({}, {RUN_STAMP: "run"}))
+    step = app.amqp.as_task_v2("id", "plain", **with_stamps({}, {WORKFLOW_STAMP: "run"}))
     assert confirmation_of(app, "plain", step.headers) is Confirmation.REQUIRED
 
 

@@ -179,7 +179,7 @@ def test_lost_messages_do_not_block_later_calls_or_accumulate_state(sync, ran, c
         sync.delay(7, "lost")
         clock.now += 101
         run(sync, queued(sync)[0])
-    assert len(windows.read(sync._coord_link, "/celery/singleton/sync/account=7/windows")[1].windows) == WINDOWS_MAX
+    assert len(windows.read(sync.app.coord_link, "/celery/singleton/sync/account=7/windows")[1].windows) == WINDOWS_MAX
     result = sync.delay(7, "last")
     run_next(sync)
     assert (ran, result.get(timeout=60)) == (["last"], "last")
@@ -282,7 +282,7 @@ def test_call_is_not_merged_into_a_task_that_a_worker_without_debounce_has_run(s
 
 def test_call_is_not_merged_into_a_revoked_task(sync):
     first = sync.delay(7)
-    record(sync._coord_link.client(), [first.id], terminate=False)
+    record(sync.app.coord_link.client(), [first.id], terminate=False)
     assert sync.delay(7).id != first.id
 
 
@@ -291,7 +291,7 @@ def test_call_is_not_merged_into_a_task_that_has_failed_before_its_start(app):
     def sync(): ...
 
     first = sync.delay()
-    sync._key_of_run = lambda *_: 1 / 0
+    sync.coord_internals.key_of_run = lambda *_: 1 / 0
     run_next(sync)
     assert first.state == states.FAILURE
     assert sync.delay().id != first.id

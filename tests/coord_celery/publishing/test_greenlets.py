@@ -42,7 +42,7 @@ for customer in (1, 2, 3, 3):
 with Timeout(60):
     while len(sent) + len(refused) < 4:
         sleep(0.005)
-    cleanup.put("job", lambda: cleaned.append(bill._coord_link.client().value("/v").get()))
+    cleanup.put("job", lambda: cleaned.append(bill.app.coord_link.client().value("/v").get()))
     while not cleaned:
         sleep(0.005)
 print(len(sent), refused, cleaned)

@@ -53,7 +53,7 @@ def invoke(app, *arguments):
 def test_call_is_sent_if_the_lock_holder_has_already_stored_its_result(app, declare, ran, monkeypatch):
     """The worker releases the lock a moment after it has stored the result."""
     sync = declare()
-    lock = app.coord_link.client().lock(sync.coord_options._gate_path(sync.name, sync.coord_key((7,), {})), label="first")
+    lock = app.coord_link.client().lock(sync.coord_options.rules.gate_path(sync.name, sync.coord_key((7,), {})), label="first")
     lock.acquire()
     assert sync.delay(7).id == "first"
     sync.backend.store_result("first", None, states.SUCCESS)
@@ -81,7 +81,7 @@ def test_call_waits_with_growing_pauses_for_a_release(app, declare, monkeypatch)
         pauses.append(seconds)
         now[0] += seconds
 
-    app.coord_link.client().lock(sync.coord_options._gate_path(sync.name, sync.coord_key((7,), {})), label="first").acquire()
+    app.coord_link.client().lock(sync.coord_options.rules.gate_path(sync.name, sync.coord_key((7,), {})), label="first").acquire()
     sync.backend.store_result("first", None, states.SUCCESS)
     clock = SimpleNamespace(time=time.time, monotonic=lambda: now[0], sleep=sleep)
     monkeypatch.setattr("coord_celery.publishing.publish.time", clock)
@@ -99,7 +99,7 @@ def test_result_backend_that_hangs_delays_only_one_call(app, declare, monkeypatc
         over.wait(60)
         return {"status": states.PENDING, "result": None}
 
-    app.coord_link.client().lock(sync.coord_options._gate_path(sync.name, sync.coord_key((7,), {})), label="first").acquire()
+    app.coord_link.client().lock(sync.coord_options.rules.gate_path(sync.name, sync.coord_key((7,), {})), label="first").acquire()
     monkeypatch.setattr(sync.backend, "get_task_meta", hang)
     monkeypatch.setattr("coord_celery.publishing.ended.RESPONSE_TIMEOUT_S", 0.05)
     assert [sync.delay(7).id for _ in range(3)] == ["first"] * 3
@@ -261,7 +261,7 @@ def test_late_message_does_not_run_if_its_copy_was_skipped(app, declare, later, 
     late = take(sync)
     later(PAUSE_S + 1)
     sync.delay(7)
-    with app.coord_link.client().lock(sync.coord_options._gate_path("sync", "account=7"), label="another"):
+    with app.coord_link.client().lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="another"):
         run_next(sync)
     run(sync, late)
     assert ran == []
@@ -273,7 +273,7 @@ def test_resent_task_is_not_skipped_as_a_duplicate_of_its_own_waiting_message(ap
     retry = sync.apply_async((7, "retry"), retries=1)
     client = app.coord_link.client()
     lot = client.parking(parking_path(app))
-    with client.lock(sync.coord_options._gate_path("sync", "account=7"), label="another"):
+    with client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="another"):
         run_next(sync)
         later(PAUSE_S + 1)
         sync.delay(7, "again")
@@ -293,7 +293,10 @@ def test_late_message_waits_in_the_cluster_while_its_copy_runs(app, declare, lat
     later(PAUSE_S + 1)
     sync.delay(7)
     client = app.coord_link.client()
-    lock, lot = client.lock(sync.coord_options._gate_path("sync", "account=7"), label=retry.id), client.parking(parking_path(app))
+    lock, lot = (
+        client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label=retry.id),
+        client.parking(parking_path(app)),
+    )
     with ThreadPoolExecutor(1) as worker, lock:
         running = worker.submit(run, sync, late)
         until(lambda: lock.waiters() or lot.info(), "it waits")
@@ -390,7 +393,7 @@ def test_queued_tasks_are_listed_and_their_keys_freed(app, declare, ran):
 
 def test_clearing_does_not_touch_the_lock_of_a_running_task(app, declare):
     sync = declare()
-    with app.coord_link.client().lock(sync.coord_options._gate_path("sync", "account=7"), label="its run") as grant:
+    with app.coord_link.client().lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="its run") as grant:
         assert invoke(app, "clear", "--all") == (0, "nothing to do: no such task is queued\n")
         assert grant.is_held_locally()
         assert sync.delay(7).id == "its run"
@@ -466,7 +469,7 @@ def test_retry_takes_the_place_of_a_newer_task_that_has_expired(declare, ran):
 def test_call_during_a_run_is_sent_and_replaced_by_the_next(app, declare, ran):
     sync = declare(on_duplicate="replace")
     client = app.coord_link.client()
-    with client.lock(sync.coord_options._gate_path("sync", "account=7"), label="its run"):
+    with client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="its run"):
         results = [sync.delay(7, text) for text in "abc"]
         assert "its run" not in {result.id for result in results}
         run_next(sync)
@@ -483,7 +486,7 @@ def test_replaced_tasks_do_not_wait_for_the_end_of_a_long_run(app, declare, ran,
     sync = declare(on_duplicate="replace")
     client = app.coord_link.client()
     lot = client.parking(parking_path(app))
-    with client.lock(sync.coord_options._gate_path("sync", "account=7"), label="its run"):
+    with client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="its run"):
         results = []
         for text in "ab":
             results.append(sync.delay(7, text))

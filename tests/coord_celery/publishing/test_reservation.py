@@ -96,7 +96,7 @@ def test_second_message_of_a_parked_task_does_not_overwrite_the_result_of_the_fi
     headers = {CONDITION_HEADER: Condition(time.time() + 600).header()}
     link = SimpleNamespace(client=lambda: values, connection=lambda: link)
     request = SimpleNamespace(headers=headers, delivery_info={})
-    task = SimpleNamespace(name="sync", request=request, _coord_link=link, app=SimpleNamespace(main="shop"))
+    task = SimpleNamespace(name="sync", request=request, app=SimpleNamespace(main="shop", coord_link=link))
     task.coord_options = SingletonOptions(on_duplicate="replace")
 
     def run():

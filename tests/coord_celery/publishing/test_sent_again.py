@@ -67,7 +67,7 @@ class Shop:
 
     def close(self):
         for task in (self.publisher, *self.idle):
-            task._coord_link.close()
+            task.app.coord_link.close()
 
     def next_message(self):
         """Take a message from the queue; return None if there is none."""
@@ -81,13 +81,13 @@ class Shop:
     def park(self, account):
         """Let the next task wait in the cluster for another one, until it is its turn."""
         task = self.publisher
-        with task._coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key((account,), {}))):
+        with task.app.coord_link.client().lock(task.coord_options.rules.gate_path(task.name, task.coord_key((account,), {}))):
             run(task, self.next_message())
         self.send_parked()
 
     def send_parked(self):
         """Do the dispatcher's work: send the tasks whose turn it is.  Return their number."""
-        parking_lot = self.publisher._coord_link.client().parking(parking_path(self.publisher.app))
+        parking_lot = self.publisher.app.coord_link.client().parking(parking_path(self.publisher.app))
         status = parking_lot.info()
         if status is None or not status.pieces:
             return 0
@@ -100,7 +100,7 @@ class Shop:
 
     def queued(self, account):
         """Return the task that is queued for the account."""
-        present = self.publisher._coord_link.client().value(reservation_path("sync", f"account={account}")).get()
+        present = self.publisher.app.coord_link.client().value(reservation_path("sync", f"account={account}")).get()
         return present and QueuedTask.decode(present.value)
 
 
@@ -131,7 +131,7 @@ def play(shop, order, *, has_waited, retries, beside, **limits):
 
     def deliver(process):
         if process.is_killed and isinstance(process, Worker):
-            process.task._coord_link.close()
+            process.task.app.coord_link.close()
             shop.repeated[process.message.headers["id"]] = shop.ended[process.message.headers["id"]]
             played.add(Worker(shop, process.message, redelivered=True))
         while (message := shop.next_message()) is not None:

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from celery import states
 from coord_celery import DuplicateTask, Limit
+from coord_celery.definition.limit import root_of
 from coord_celery.messages.headers import STAND_IN_HEADER
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reservations.read_first import Reads
@@ -25,7 +26,7 @@ class Holder:
     def __init__(self, task, task_id):
         self.task, self.id, self.is_silent = task, task_id, True
         self.client = coord_core.connect(task.app.conf.coord_url)
-        self.lock = self.client.lock(task.coord_options._gate_path(task.name, "account=7"), label=task_id)
+        self.lock = self.client.lock(task.coord_options.rules.gate_path(task.name, "account=7"), label=task_id)
         self.token = self.lock.acquire().token
 
     def finish(self, state=states.SUCCESS, result="of the holder"):
@@ -34,7 +35,7 @@ class Holder:
         self.lock.release()
 
     def die(self):
-        self.task._coord_link.client().end_session(self.client.session.session_id, force=True)
+        self.task.app.coord_link.client().end_session(self.client.session.session_id, force=True)
 
 
 @pytest.fixture
@@ -221,7 +222,7 @@ def test_call_that_has_waited_for_a_shared_limit_still_runs(app, declare, hold, 
     holder = hold(sync)
     result = sync.delay(7, "call")
     holder.die()
-    with app.coord_link.client().lock(limit._root, label="another"):
+    with app.coord_link.client().lock(root_of(limit), label="another"):
         run_next(sync)
         assert (ran, sync.delay(7).id) == ([], result.id)
     work_off(sync)

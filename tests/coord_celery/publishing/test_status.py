@@ -75,7 +75,7 @@ def test_status_sees_a_task_scoped_to_running_only_once_it_waits_for_its_lock(de
 @pytest.mark.parametrize("options", [{}, {"debounce": 30}])
 def test_status_ignores_a_revoked_task(declare, options):
     sync = declare(**options)
-    record(sync._coord_link.client(), [sync.delay(7).id], terminate=False)
+    record(sync.app.coord_link.client(), [sync.delay(7).id], terminate=False)
     assert seen(sync, 7) is None
 
 

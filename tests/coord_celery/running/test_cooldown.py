@@ -55,7 +55,7 @@ def test_cooldown_starts_after_the_last_attempt(app, declare, ran, work, options
     run_next(nightly)
     run_next(nightly)
     assert ran == [0, 1]
-    assert app.coord_link.client().lock(nightly.coord_options._gate_path(nightly.name, "*")).closure().left_ms > 3_500_000
+    assert app.coord_link.client().lock(nightly.coord_options.rules.gate_path(nightly.name, "*")).closure().left_ms > 3_500_000
 
 
 def test_task_that_is_rejected_with_requeue_runs_again(declare, ran):

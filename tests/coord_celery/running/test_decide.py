@@ -131,7 +131,7 @@ TEAM, REPOSITORY = Limit("team", limit=50, key="{team}"), Limit("repository", li
 
 def demand(*uses, name="task", route="celery", key="*", options=None):
     options = options or LimitedOptions(limits=[use.limit for use in uses])
-    return demand_of(options, name, key, getattr(options, "limit", None), uses, route, rate=options._starts_a_second)
+    return demand_of(options, name, key, getattr(options, "limit", None), uses, route, rate=options.rules.rate_of(((), {})))
 
 
 def test_task_claims_what_others_share_last():
@@ -143,15 +143,15 @@ def test_task_claims_what_others_share_last():
 
 def test_tasks_wait_together_only_if_they_have_the_same_limits_and_queue():
     one = demand(Use(TEAM, "a"))
-    assert demand(Use(TEAM, "a", cost=3)).key == one.key
+    assert demand(Use(TEAM, "a", cost=3)).waiting_queue == one.waiting_queue
     others = demand(Use(TEAM, "b")), demand(Use(TEAM, "a"), route="slow"), demand(Use(TEAM, "a"), name="other")
-    assert one.key not in [each.key for each in others]
+    assert one.waiting_queue not in [each.waiting_queue for each in others]
     assert not one.ordered
 
 
 def test_different_tasks_wait_for_a_shared_lock_in_one_order():
     pull, push = (demand(Use(REPOSITORY, "shop"), name=name) for name in ("pull", "push"))
-    assert (pull.key, pull.ordered) == (push.key, True)
+    assert (pull.waiting_queue, pull.ordered) == (push.waiting_queue, True)
 
 
 def test_all_keys_of_a_tenant_are_one_group():

@@ -78,7 +78,7 @@ def test_copy_that_arrives_during_the_run_is_dropped(app, declare, runs, acks_la
                 worker.submit(run, task, message, held=LONG / 2, redelivered=True).result(60)
 
     task = declare(meet_copy, acks_late=acks_late)
-    may_overlap = task.coord_options._is_over_at_start and acks_late
+    may_overlap = task.coord_options.rules.is_over_at_start and acks_late
     task.apply_async(countdown=LONG)
     message = take(task)
     run(task, message, held=LONG)
@@ -195,7 +195,7 @@ def test_copy_of_a_task_that_was_skipped_is_dropped(app, runs):
 
     task.delay()
     message = take(task)
-    with app.coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key((), {}))):
+    with app.coord_link.client().lock(task.coord_options.rules.gate_path(task.name, task.coord_key((), {}))):
         run(task, message, held=LONG)
     run(task, message, redelivered=True)
     assert not runs
@@ -295,7 +295,7 @@ def test_task_that_was_sent_back_runs_once_if_its_original_message_is_redelivere
     text = random.Random(0).randbytes(300_000).hex()  # too large for the cluster, also when it is compressed
     task.delay(text)
     original = take(task)
-    with app.coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key((text,), {}))):
+    with app.coord_link.client().lock(task.coord_options.rules.gate_path(task.name, task.coord_key((text,), {}))):
         run(task, original)
     again = take(task)
     assert not runs
@@ -364,7 +364,7 @@ def test_task_that_cannot_be_sent_back_is_rejected_if_the_broker_still_has_it_an
     message = take(task)
     monkeypatch.setattr("coord_celery.running.finish.publish_again", Mock(side_effect=OSError("the broker is down")))
     request = request_of(task, message)
-    with app.coord_link.client().lock(task.coord_options._gate_path(task.name, task.coord_key((text,), {}))):
+    with app.coord_link.client().lock(task.coord_options.rules.gate_path(task.name, task.coord_key((text,), {}))):
         outcome = build_tracer(task.name, task, app=app)(request["id"], (text,), {}, request)
     assert (outcome.info.state, runs) == (state, [])
     if acks_late:

@@ -38,7 +38,7 @@ def test_process_sleeps_for_a_second_or_a_tenth_of_the_time_limit(
 
     request.addfinalizer(time_limits.forget)
     time_limits.pass_on(SimpleNamespace(**{"time_limit": None, "soft_time_limit": None, **of_worker}))
-    with app.coord_link.client().semaphore(mail.coord_options._gate_path("mail", "*"), 1):
+    with app.coord_link.client().semaphore(mail.coord_options.rules.gate_path("mail", "*"), 1):
         mail.apply_async(**of_call)
         run_next(mail)
     dispatch(app)

@@ -7,6 +7,7 @@ import sys
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 from coord_celery import singleton_task
+from coord_celery.running.runner import own_run
 
 from tests.coord_celery.workflows.bench import Bench
 from tests.support.waiting import until
@@ -24,7 +25,7 @@ def test_lock_is_released_whichever_call_of_the_plugin_is_interrupted(app):
 
     @singleton_task(app, bind=True, shared=False)
     def job(self, key):
-        grants.append(self._own_run.grant)
+        grants.append(own_run(self).grant)
 
     for position in itertools.count(1):
         job.after_return = lambda *_, **__: sys.settrace(interrupt)

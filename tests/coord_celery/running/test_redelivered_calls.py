@@ -196,7 +196,7 @@ def test_interrupted_call_runs_again_after_a_holder_that_is_no_newer_call(app, d
     expire_records(app)
     with connect(app.conf.coord_url) as program:
         if holder == "another program":
-            lock = program.lock(sync.coord_options._gate_path(sync.name, sync.coord_key((7,), {})), label="backup")
+            lock = program.lock(sync.coord_options.rules.gate_path(sync.name, sync.coord_key((7,), {})), label="backup")
         else:
             lock = lock_of(sync, 7, label=run(sync, old, redelivered=True))
         with lock:

@@ -12,6 +12,7 @@ from coord_celery import Limit, LimitedOptions, SingletonOptions, callbacks, sin
 from coord_celery.messages.task_message import receive
 from coord_celery.pool.shared_state import StopCause
 from coord_celery.running import repeats
+from coord_celery.running.runner import own_run
 
 from tests.coord_celery.queued import dispatch, lock_of, parked, take, tracer_of
 from tests.support.waiting import until
@@ -30,7 +31,7 @@ class Bench:
         def sync(task, account, text=""):
             self.started.append((text, task.request.retries))
             if self.causes:
-                stoppable = task._own_run.stoppable
+                stoppable = own_run(task).stoppable
                 self.stoppables.append(stoppable)
                 try:
                     before_stop(task)
@@ -80,7 +81,7 @@ class Bench:
     ],
 )
 def test_calls_are_duplicates_if_one_run_stands_for_another_call(options, expected):
-    assert options._calls_are_duplicates is expected
+    assert options.rules.calls_are_duplicates is expected
 
 
 @pytest.mark.parametrize(

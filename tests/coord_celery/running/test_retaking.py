@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from coord_celery import Limit, LockLost, limited_task, singleton_task
-from coord_celery.pool.shared_state import LeaseFence, StopCause
+from coord_celery.pool.shared_state import LossPolicy, StopCause
 from coord_celery.running import runner
 from coord_celery.worker.session import WorkerSession
 
@@ -22,7 +22,7 @@ from tests.coord_celery.queued import run, run_next, take
 from tests.support.waiting import until
 
 CRM = Limit("crm", limit=2)
-RETAKE, ABORT = LeaseFence.RETAKE, LeaseFence.ABORT
+RETAKE, ABORT = LossPolicy.RETAKE, LossPolicy.ABORT
 
 
 @pytest.fixture
@@ -114,10 +114,10 @@ def held_back(monkeypatch):
     return found
 
 
-def fence_of(app, decorator, **options):
+def loss_policy_of(app, decorator, **options):
     @decorator(app, name="probe", shared=False, bind=True, **options)
     def probe(self):
-        return runner.current(self).fence
+        return runner.current(self).loss_policy
 
     result = probe.delay()
     run_next(probe)
@@ -125,7 +125,7 @@ def fence_of(app, decorator, **options):
 
 
 @pytest.mark.parametrize(
-    ("decorator", "options", "fence"),
+    ("decorator", "options", "loss_policy"),
     [
         (limited_task, {"limit": 2}, RETAKE),
         (limited_task, {"limit": lambda: 2, "rate_limit": "100/s"}, RETAKE),
@@ -138,16 +138,16 @@ def fence_of(app, decorator, **options):
         (limited_task, {"limits": [CRM, Limit("repository", limit=1)]}, ABORT),
         (singleton_task, {"limits": [CRM]}, ABORT),
         (limited_task, {"limit": 2, "on_lost": "abort"}, ABORT),
-        (limited_task, {"limit": 2, "on_lost": "raise"}, LeaseFence.RAISE),
+        (limited_task, {"limit": 2, "on_lost": "raise"}, LossPolicy.RAISE),
     ],
 )
-def test_only_a_run_without_a_lock_and_without_on_lost_goes_on(app, worker, decorator, options, fence):
-    assert fence_of(app, decorator, **options) == fence
+def test_only_a_run_without_a_lock_and_without_on_lost_goes_on(app, worker, decorator, options, loss_policy):
+    assert loss_policy_of(app, decorator, **options) == loss_policy
 
 
 def test_run_is_stopped_as_long_as_the_cluster_has_machine_version_6(app, worker, monkeypatch):
     monkeypatch.setattr(LeaderLink, "machine_version", 6)
-    assert fence_of(app, limited_task, limit=2) == ABORT
+    assert loss_policy_of(app, limited_task, limit=2) == ABORT
 
 
 def test_lost_session_keeps_the_permits_until_they_are_retaken_and_is_closed_then(running, worker, other, crm, held_back):
@@ -233,7 +233,7 @@ def test_copy_of_the_message_runs_neither_beside_the_run_nor_after_it(running, w
 
 def test_run_that_ends_without_its_permits_is_recorded_for_its_copies(running, worker, other, held_back):
     task, lost = running(acks_late=True), worker.lease()[0]
-    task.task._coord_link.renewals().record_lapse()
+    task.task.app.coord_link.renewals().record_lapse()
     lose_session(worker)
     task.finish()
     until(lambda: not is_open(other, lost), "the lost session is closed")

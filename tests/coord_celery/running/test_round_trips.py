@@ -165,7 +165,7 @@ def test_pool_process_sends_no_traceback_for_a_task_that_waits(app, waits):
 
 def test_task_that_has_waited_costs_only_one_read_and_one_request_more(task, sent_requests, client):
     task.delay()
-    with client.lock(task.coord_options._gate_path(task.name, task.coord_key((), {}))):
+    with client.lock(task.coord_options.rules.gate_path(task.name, task.coord_key((), {}))):
         run_next(task)
     with client.parking(parking_path(task.app)).consume() as pieces, task.app.producer_pool.acquire() as producer:
         decode_message(next(pieces).message).with_turn(expired=False).publish(task.app, producer)
@@ -180,7 +180,7 @@ def test_backlog_is_parked_with_one_request_and_starts_with_a_read_and_another_r
     @limited_task(app, name="book", limit=1, shared=False)
     def book(): ...
 
-    with app.coord_link.client().semaphore(book.limited._gate_path("book", "*"), 1):
+    with app.coord_link.client().semaphore(book.limited.rules.gate_path("book", "*"), 1):
         for _ in range(admission.BACKLOG_MIN + 2):
             book.delay()
             sent_requests.clear()

@@ -12,6 +12,7 @@ from celery import Celery, Task, chain, states
 from celery.concurrency import solo
 from coord_celery import Limit, LimitedTask, SingletonConflict, SingletonTask, limited_task, singleton_task
 from coord_celery.bootsteps import CoordStep
+from coord_celery.definition.limit import starts_a_second
 from coord_celery.waiting.parking import parking_path
 
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
@@ -140,7 +141,7 @@ def test_limit_has_a_plain_path_that_other_programs_can_lock():
 
 
 def test_rate_limit_can_be_given_per_day():
-    assert Limit("mail", rate_limit="864/d")._starts_a_second == pytest.approx(0.01, rel=1e-5)
+    assert starts_a_second("864/d") == pytest.approx(0.01, rel=1e-5)
 
 
 # --- running ---------------------------------------------------------------------------------------------------------------------
@@ -286,7 +287,7 @@ def test_on_full_applies_to_a_subtask_whose_running_parent_holds_the_same_limit(
 @pytest.mark.parametrize("ended", ["first", "second"])
 def test_task_is_not_skipped_because_of_a_holder_whose_result_is_known(app, make, client, options, ended):
     push = make(limited_task, "push", on_full="skip", **options)
-    path = push.limited._gate_path("push", "*") if "limit" in options else "/crm"
+    path = push.limited.rules.gate_path("push", "*") if "limit" in options else "/crm"
     with client.semaphore(path, 2, label="first"), client.semaphore(path, 2, label="second"):
         app.backend.forget("first"), app.backend.forget("second")
         app.backend.mark_as_done(ended, None)

@@ -18,7 +18,7 @@ def ask(prompt, extra=2): ...
 
 def cost_of(app, limit, *args, body=ask, options=None, **kwargs):
     task = limited_task(app, name="ask", shared=False, limits=[limit], **options or {})(body)
-    return task._coord_limit_cost(limit, args, kwargs)
+    return task.coord_internals.limit_cost(limit, args, kwargs)
 
 
 @pytest.mark.parametrize(("cost", "amount"), [(3, 3), (2.1, 3), (0, 1), (10, 10), (Decimal("4.5"), 5), (Fraction(1, 3), 1)])
@@ -62,7 +62,7 @@ def test_cost_function_gets_the_models_of_a_pydantic_task(app):
 def test_tasks_that_share_a_name_may_have_different_costs(app):
     for cost in (1, 4, len):
         task = limited_task(app, name=f"ask {cost}", shared=False, limits=[Limit("tokens", limit=10, cost=cost)])(ask)
-        assert task._coord_class.has_functions == callable(cost)
+        assert task.coord_internals.traits.has_functions == callable(cost)
 
 
 def test_task_has_at_most_60_limits(app):

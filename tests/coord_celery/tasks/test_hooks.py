@@ -267,7 +267,7 @@ def test_key_function_runs_in_the_context_of_the_apps_class(app, autoretry, in_t
     first = work.delay()
     run_next(work)
     assert (first.get(timeout=60), seen, entered) == (["north", True], ["north"], [True])
-    with app.coord_link.client().lock(work.coord_options._gate_path(work.name, "north"), label="another"):
+    with app.coord_link.client().lock(work.coord_options.rules.gate_path(work.name, "north"), label="another"):
         second = work.delay()
         run_next(work)
     assert (second.state, seen) == (states.FAILURE, ["north"])
@@ -328,7 +328,7 @@ def test_base_class_runs_before_locking_only_if_the_limit_function_needs_it(app,
     def work():
         return "ran"
 
-    with app.coord_link.client().semaphore(work.coord_options._gate_path(work.name, "*"), 1, label="another"):
+    with app.coord_link.client().semaphore(work.coord_options.rules.gate_path(work.name, "*"), 1, label="another"):
         skipped = work.delay()
         run_next(work)
     assert (skipped.get(timeout=60), len(entered)) == (None, needs_it)

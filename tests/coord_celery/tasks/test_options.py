@@ -111,7 +111,7 @@ def test_invalid_value_fails_at_declaration(app, options, message):
 def test_durations_and_numbers_of_other_types_are_accepted():
     """The client accepts the same types."""
     options = SingletonOptions(wait_timeout=timedelta(minutes=5), cooldown=Decimal("0.5"), max_waiting=10.0)
-    assert (options.wait_timeout, options.cooldown, options._waiting_max) == (300, 0.5, 10)
+    assert (options.wait_timeout, options.cooldown, options.rules.waiting_max) == (300, 0.5, 10)
     assert LimitedOptions(limit=3.0).limit == 3
 
 

@@ -13,6 +13,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 from coord_celery import CoordUnavailable, Limit, limited_task
+from coord_celery.definition.limit import pause_paths, root_of
 from coord_celery.testing import without_servers
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -39,7 +40,7 @@ def paused_hours(app, path):
 @pytest.mark.parametrize("duration", [7200, 7200.0, timedelta(hours=2), "7200", " 7200 ", b"7200", "2h"])
 def test_pause_takes_each_form_of_a_duration(app, team, duration):
     assert team.pause(duration) == 7200
-    assert paused_hours(app, team._root) == 2
+    assert paused_hours(app, root_of(team)) == 2
 
 
 def requested_seconds(duration):
@@ -101,13 +102,13 @@ def test_invalid_duration_is_refused_and_ends_no_pause(app, team, duration):
     team.pause("1h")
     with pytest.raises(ValueError, match=r"duration|a pause must be"):
         team.pause(duration)
-    assert paused_hours(app, team._root) == 1
+    assert paused_hours(app, root_of(team)) == 1
 
 
 @pytest.mark.parametrize("hashes", [False, True])
 def test_pause_of_a_key_has_the_path_that_its_tasks_name(app, team, hashes):
     app.conf.coord_hash_keys = hashes
-    paths = team._pause_paths(app.tasks["query"]._coord_limit_key(team, (7,), {}))
+    paths = pause_paths(team, app.tasks["query"].coord_internals.limit_key(team, (7,), {}))
     team.pause("2h", key=7)
     team.pause("1h", key=7)
     assert [paused_hours(app, path) for path in paths] == [0, 2]
@@ -118,7 +119,7 @@ def test_pause_of_a_key_has_the_path_that_its_tasks_name(app, team, hashes):
 def test_pause_finds_its_app_in_any_thread(app, team):
     with ThreadPoolExecutor(1) as thread:
         thread.submit(team.pause, "1h").result()
-    assert paused_hours(app, team._root) == 1
+    assert paused_hours(app, root_of(team)) == 1
 
 
 def test_pause_raises_if_the_cluster_does_not_answer(team, monkeypatch):
@@ -149,10 +150,10 @@ def test_pause_needs_no_cluster_in_a_test_of_a_task(monkeypatch):
 
 def test_commands_pause_and_resume_a_limit_of_the_app(app, team):
     assert invoke(app, "pause", team.name, "2h", "--key", "acme") == (0, f"{team.name} (acme) is paused for 2 hours\n")
-    assert invoke(app, "pause", team._root, "1h")[0] == 0
+    assert invoke(app, "pause", root_of(team), "1h")[0] == 0
     assert invoke(app, "resume", team.name) == (0, f"the pause of {team.name} is over\n")
     assert "was not paused; a pause of one key" in invoke(app, "resume", team.name)[1]
-    assert [paused_hours(app, path) for path in team._pause_paths("acme")] == [0, 2]
+    assert [paused_hours(app, path) for path in pause_paths(team, "acme")] == [0, 2]
 
 
 def test_commands_refuse_an_unknown_name_and_a_key_of_a_limit_without_keys(app):

@@ -79,5 +79,5 @@ def test_function_is_refused_as_celerys_own_option(app):
 
 def test_function_is_not_passed_to_celery_or_shown(app):
     task = declare(app, partial(send, "a secret"))
-    assert (task.rate_limit, task.limited._starts_a_second) == (None, 0)
+    assert task.rate_limit is None
     assert [limit.rate for limit in queues._limits_of(app)] == ["variable rate"]

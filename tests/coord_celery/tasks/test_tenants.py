@@ -149,7 +149,7 @@ def test_retry_with_headers_of_its_own_keeps_its_tenant(app, headers):
 
 def test_task_of_another_program_keeps_its_tenant_while_it_waits(app, sync):
     key = '"south" account=7'
-    lock = app.coord_link.client().lock(sync.coord_options._gate_path(sync.name, key))
+    lock = app.coord_link.client().lock(sync.coord_options.rules.gate_path(sync.name, key))
     lot = app.coord_link.client().parking(parking_path(app))
     with lock:
         app.send_task("sync", (7,), headers=SOUTH)

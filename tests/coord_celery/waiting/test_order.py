@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from coord_celery import Limit, limited_task, singleton_task
-from coord_celery.cluster.paths import queue_key
+from coord_celery.cluster.paths import waiting_queue_of
 from coord_celery.pool import arrival_order
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.waiting import lost_turns
@@ -21,25 +21,25 @@ from tests.support.waiting import until
 
 @pytest.mark.parametrize("seed", range(5))
 def test_tasks_of_one_key_proceed_in_order_of_arrival(seed, monkeypatch):
-    """Four threads take the tickets in order, as a pool does, with random delays.  The ring buffer wraps around many times."""
+    """Four threads take the numbers in order, as a pool does, with random delays.  The ring buffer wraps around many times."""
     monkeypatch.setattr(arrival_order, "_SIZE", 64)
     monkeypatch.setattr(arrival_order, "_FINISHED_UP_TO", 64)
     monkeypatch.setattr(arrival_order, "ARRIVAL_S", 60)
     monkeypatch.setattr(arrival_order, "RESPONSE_TIMEOUT_S", 60)
     order, draw, passed = ArrivalOrder(None), random.Random(seed), []
-    jobs = iter([(order.new_ticket(), draw.choice(["a", "a", "b", "ab"]), draw.random() / 1000) for _ in range(300)])
+    jobs = iter([(order.next_number(), draw.choice(["a", "a", "b", "ab"]), draw.random() / 1000) for _ in range(300)])
 
     def work():
-        for ticket, keys, delay_s in jobs:
+        for number, keys, delay_s in jobs:
             time.sleep(delay_s)
-            order.wait(ticket, *keys)
-            passed.extend([(key, ticket) for key in keys])
-            order.finish(ticket)
+            order.wait(number, *keys)
+            passed.extend([(key, number) for key in keys])
+            order.finish(number)
 
     threads = [threading.Thread(target=work) for _ in range(4)]
     [thread.start() for thread in threads]
     [thread.join() for thread in threads]
-    assert len({ticket for _, ticket in passed}) == 300
+    assert len({number for _, number in passed}) == 300
     assert sorted(passed, key=lambda each: each[0]) == sorted(passed)
 
 
@@ -48,7 +48,7 @@ def test_task_waits_only_for_earlier_tasks_of_its_key_and_only_until_a_timeout(m
     clock = SimpleNamespace(monotonic=lambda: now_s[0], sleep=lambda _: now_s.__setitem__(0, now_s[0] + 0.5))
     monkeypatch.setattr(arrival_order, "time", clock)
     main, child = ArrivalOrder(tmp_path), ArrivalOrder(tmp_path)
-    _lost, first, second, third = (main.new_ticket() for _ in range(4))
+    _lost, first, second, third = (main.next_number() for _ in range(4))
     main.wait(first, "a")
     assert now_s == [arrival_order.ARRIVAL_S + 0.5]
     child.wait(second, "b")
@@ -142,7 +142,7 @@ def test_dispatcher_skips_a_sent_task_only_if_its_message_is_lost(app, book, mon
         for number in (1, 2):
             book.delay(number)
             run_next(book)
-    turns, key = LostTurns(app, app.coord_link.client()), queue_key(book.coord_options._gate_path("book", "*"))
+    turns, key = LostTurns(app, app.coord_link.client()), waiting_queue_of(book.coord_options.rules.gate_path("book", "*"))
     turns.record_sent(key, dispatch(app))
     if where != "in the queue":
         take(book)

@@ -69,11 +69,11 @@ def own_lock(task):
 
 
 def shared_lock(task):
-    return task._coord_link.client().lock("/crm")
+    return task.app.coord_link.client().lock("/crm")
 
 
 def old_semaphore(task):
-    return task._coord_link.client().semaphore("/crm", 2)
+    return task.app.coord_link.client().semaphore("/crm", 2)
 
 
 CRM = {"limits": [Limit("crm", limit=1)]}

@@ -11,7 +11,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker.state import task_ready
 from coord_celery import callbacks
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END, _accepted, acknowledge_soon, start
-from coord_celery.messages.headers import TICKET
+from coord_celery.messages.headers import ARRIVAL_NUMBER
 from coord_celery.pool.arrival_order import ArrivalOrder
 from kombu.asynchronous import Hub
 
@@ -116,7 +116,7 @@ def test_later_calls_do_not_wait_for_one_whose_process_was_killed_before_it_had_
     callbacks.prepare(task, defers_ack=True)
     monkeypatch.setattr(ArrivalOrder, "of_worker", order := Mock())
     request = symbol_by_name(task.Request)(TaskMessage(task.name, args=("k",)), app=task.app, task=task)
-    request.request_dict[TICKET] = 7
+    request.request_dict[ARRIVAL_NUMBER] = 7
     monkeypatch.setattr(request, "_reason_to_requeue", lambda *_: "it was killed")
     request.on_failure(SimpleNamespace(exception=WorkerLostError()))
     order.finish.assert_called_once_with(7)

@@ -138,7 +138,7 @@ def test_worker_that_is_shut_down_closes_its_session(shop, signum):
 
 @pytest.mark.more
 def test_child_of_a_stopped_worker_is_dead_before_its_lock_is_granted_again(make_shop):
-    """SIGSTOP of the main process past the TTL: it can neither renew nor fence; the watchdog does."""
+    """SIGSTOP of the main process past the TTL: it can neither renew nor stop tasks; the watchdog does."""
     shop = make_shop(ttl="30", margin="10")
     worker = shop.start_worker("-c", "2")
     result = shop.task("guarded").delay("k", shop.gate())

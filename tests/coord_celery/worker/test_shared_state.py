@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from celery.exceptions import ImproperlyConfigured
 from coord_celery.bootsteps import _new_shared_state
-from coord_celery.pool.shared_state import SLOTS_MAX, LeaseFence, SharedState, boottime_ns, process_started
-from coord_celery.pool.watchdog import enforce, next_fence_ns, open_process
+from coord_celery.pool.shared_state import SLOTS_MAX, LossPolicy, SharedState, boottime_ns, process_started
+from coord_celery.pool.watchdog import enforce, next_stop_ns, open_process
 from coord_celery.worker.exits import PolledExits
 
 from tests.coord_celery.processes import is_running, with_our_path
@@ -39,25 +39,30 @@ def sleeper():
     process.wait()
 
 
-def take_slot(shared_state, pid, *, session=5, attachment=6, fence=LeaseFence.ABORT):
+def take_slot(shared_state, pid, *, session=5, attachment=6, loss_policy=LossPolicy.ABORT):
     """Write the slot that `pid` would have written."""
     slot = shared_state.claim()
     slot.occupy(pid)
     slot.attach(session, attachment)
-    slot.set_fence(fence)
+    slot.set_loss_policy(loss_policy)
     return slot
 
 
 def test_state_written_by_one_process_is_read_by_another(shared_state):
     shared_state.publish_lease(5, 7 * S)
     other = SharedState(shared_state.path)
-    assert (other.lease().session, other.lease().end_ns, other.lease().fence_at_ns) == (5, 7 * S, 5 * S)
+    assert (other.lease().session, other.lease().end_ns, other.lease().stop_at_ns) == (5, 7 * S, 5 * S)
 
 
 def test_new_slot_has_the_pid_of_its_process_and_no_lock(shared_state):
     slot = shared_state.claim()
     (seen,) = SharedState(shared_state.path).occupied()
-    assert (seen.pid, seen.started, seen.attachment, seen.fence) == (os.getpid(), process_started(os.getpid()), 0, LeaseFence.NONE)
+    assert (seen.pid, seen.started, seen.attachment, seen.loss_policy) == (
+        os.getpid(),
+        process_started(os.getpid()),
+        0,
+        LossPolicy.NONE,
+    )
     assert slot.index == seen.index
 
 
@@ -122,7 +127,7 @@ def test_child_is_killed_a_safety_margin_before_the_lease_ends(shared_state, sle
     shared_state.publish_lease(5, 10 * S)
     take_slot(shared_state, sleeper.pid)
     assert enforce(shared_state, 8 * S - 1) == []
-    assert next_fence_ns(shared_state, 5 * S, 60 * S) == 3 * S
+    assert next_stop_ns(shared_state, 5 * S, 60 * S) == 3 * S
     assert sleeper.poll() is None
     assert [slot.pid for slot in enforce(shared_state, 8 * S)] == [sleeper.pid]
     assert sleeper.wait(60) == -signal.SIGKILL
@@ -154,7 +159,7 @@ def test_child_of_a_session_that_opens_during_the_check_is_not_killed(shared_sta
         slot = shared_state.claim()
         slot.occupy(sleeper.pid)
         slot.attach(5, 6)
-        slot.set_fence(LeaseFence.ABORT)
+        slot.set_loss_policy(LossPolicy.ABORT)
         return [slot]
 
     monkeypatch.setattr(type(shared_state), "occupied", lambda _: open_session_and_start_task())
@@ -162,13 +167,13 @@ def test_child_of_a_session_that_opens_during_the_check_is_not_killed(shared_sta
 
 
 def test_child_that_holds_no_lock_is_not_killed(shared_state, sleeper):
-    take_slot(shared_state, sleeper.pid, fence=LeaseFence.NONE)
+    take_slot(shared_state, sleeper.pid, loss_policy=LossPolicy.NONE)
     assert enforce(shared_state, 1000 * S) == []
     assert sleeper.poll() is None
 
 
 def test_sigusr2_is_sent_if_on_lost_is_set_to_raise(shared_state, sleeper):
-    take_slot(shared_state, sleeper.pid, fence=LeaseFence.RAISE)
+    take_slot(shared_state, sleeper.pid, loss_policy=LossPolicy.RAISE)
     enforce(shared_state, 1000 * S)
     assert sleeper.wait(60) == -signal.SIGUSR2  # this process has no handler for the signal
 
@@ -186,12 +191,12 @@ MAIN_WITH_CHILD = """
 import os, signal, subprocess, sys
 from pathlib import Path
 from coord_celery.pool import watchdog
-from coord_celery.pool.shared_state import SharedState, LeaseFence, boottime_ns
+from coord_celery.pool.shared_state import SharedState, LossPolicy, boottime_ns
 shared_state = SharedState(Path(sys.argv[1]))
 dog = watchdog.start(shared_state)
 child = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
 shared_state.publish_lease(5, boottime_ns() + int(float(sys.argv[2]) * 1e9))  # first, as in a worker
-slot = shared_state.claim(); slot.occupy(child.pid); slot.attach(5, 6); slot.set_fence(LeaseFence.ABORT)
+slot = shared_state.claim(); slot.occupy(child.pid); slot.attach(5, 6); slot.set_loss_policy(LossPolicy.ABORT)
 print(dog, child.pid, flush=True)
 signal.pause()
 """
@@ -229,7 +234,7 @@ def test_watchdog_kills_the_child_of_a_stopped_main_process_before_the_lease_end
     assert open_process(child, started) is not None
     shared_state.publish_lease(5, boottime_ns() + 61 * S)
     until(lambda: not is_running(child, started), "the watchdog kills the child")
-    assert shared_state.lease().fence_at_ns <= boottime_ns() < shared_state.lease().end_ns
+    assert shared_state.lease().stop_at_ns <= boottime_ns() < shared_state.lease().end_ns
     os.kill(main.pid, signal.SIGCONT)
 
 

@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 from coord_celery import LockLost
 from coord_celery.config.settings import Settings
-from coord_celery.pool.shared_state import LeaseFence, StopCause
+from coord_celery.pool.shared_state import LossPolicy, StopCause
 from coord_celery.pool.stoppable import Stoppable, Stopped, raise_if_stopped
 from coord_celery.worker.stopper import Stopper
 from pydantic import BaseModel
@@ -24,9 +24,9 @@ def declare():
     """Return a function that makes a task of a body, and the object that stops it.  The body gets a function that does that."""
     app, made = Celery(set_as_current=False), []
 
-    def declare(body, fence=LeaseFence.ABORT, **options):
+    def declare(body, loss_policy=LossPolicy.ABORT, **options):
         task = app.task(name=f"task{len(made)}", shared=False, lazy=False, **options)(body)
-        stoppable = Stoppable(task, "id-1", "key", fence)
+        stoppable = Stoppable(task, "id-1", "key", loss_policy)
         made.append(stoppable)
 
         def call(*args):
@@ -178,7 +178,7 @@ def test_lock_lost_is_raised_once(declare):
         time.sleep(0)
         return reason
 
-    assert declare(body, LeaseFence.RAISE)[0]() == "the lease is about to end"
+    assert declare(body, LossPolicy.RAISE)[0]() == "the lease is about to end"
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from celery import Celery, states
 from celery.exceptions import WorkerLostError
 from coord_celery import singleton_workflow
 from coord_celery.config.settings import Settings
-from coord_celery.pool.shared_state import LeaseFence, Progress, SharedState, StopCause, process_started
+from coord_celery.pool.shared_state import LossPolicy, Progress, SharedState, StopCause, process_started
 from coord_celery.pool.watchdog import enforce
 from coord_celery.watching.monitoring.problem import explain_error
 from coord_celery.worker.child_monitor import ChildMonitor
@@ -42,7 +42,7 @@ class Pool:
         self.slot = self.state.claim()
         self.slot.occupy(self.process.pid)
         self.slot.attach(5, 6)
-        self.slot.set_fence(LeaseFence.ABORT)
+        self.slot.set_loss_policy(LossPolicy.ABORT)
 
     def wait_dead(self):
         """Wait for the death of the process, without reaping it."""
@@ -106,19 +106,19 @@ def test_worker_learns_how_far_the_killed_run_had_got(pool, progress):
 
 
 def test_signal_for_lock_lost_is_no_kill(pool):
-    pool.slot.set_fence(LeaseFence.RAISE)
+    pool.slot.set_loss_policy(LossPolicy.RAISE)
     enforce(pool.state, 8 * S)
     assert pool.explain() is None
 
 
 def test_task_that_gets_lock_lost_is_logged_although_it_removes_its_fence_at_once(pool, monkeypatch, caplog):
     def handle(slot, signum):
-        slot.set_fence(LeaseFence.NONE)
+        slot.set_loss_policy(LossPolicy.NONE)
         return True
 
     monkeypatch.setattr("coord_celery.pool.watchdog.send", handle)
     monkeypatch.setattr("coord_celery.worker.stopped_tasks.task_of_process", lambda _: ("shop.rebuild", "id-1"))
-    pool.slot.set_fence(LeaseFence.RAISE)
+    pool.slot.set_loss_policy(LossPolicy.RAISE)
     pool.state.publish_lease(5, 1)
     ChildMonitor(pool.state, None, pool.stopped)._enforce()
     assert caplog.messages == [f"Task shop.rebuild[id-1] gets LockLost, {NOT_RENEWED}"]

@@ -11,7 +11,7 @@ import random
 import pytest
 from celery import chain, chord, group
 from coord_celery import singleton_workflow
-from coord_celery.messages.headers import turn_keys
+from coord_celery.messages.headers import turn_queues
 
 from tests.coord_celery.queued import lock_of, parked
 from tests.support.waiting import until
@@ -83,7 +83,7 @@ def test_generated_workflows_violate_no_guarantee(request, seed, chords, has_fau
             index = rng.randrange(len(messages))
             is_starter = messages[index].headers["task"] == "coord.workflow"
             holder = bench.lock.holder()
-            is_sent_back = turn_keys(messages[index].headers)  # it may be a copy
+            is_sent_back = turn_queues(messages[index].headers)  # it may be a copy
             assert is_starter or is_sent_back or holder is not None, "a step is queued, and the lock is free"
             is_revoked = has_faults and not (is_starter or is_sent_back) and rng.random() < 0.05
             delivered.extend([messages[index]] * (not is_revoked))

@@ -21,8 +21,10 @@ _HOLDS = re.compile(r"coord_celery/workflows/(holding|starter)\.py")
 @pytest.mark.parametrize("handled", [slow(0), 1], ids=["starter", "step"])
 def test_lock_is_released_whichever_call_is_interrupted(app, bench, monkeypatch, handled):
     client, calls, fences = app.coord_link.client(), [], []
-    monkeypatch.setattr(app.coord_link.connection(), "add_fence", lambda fence, of: fences.extend([fence] * (of.key == "/nightly")))
-    monkeypatch.setattr(app.coord_link.connection(), "remove_fence", lambda *_: fences.clear())
+    monkeypatch.setattr(
+        app.coord_link.connection(), "watch_lease", lambda loss_policy, of: fences.extend([loss_policy] * (of.key == "/nightly"))
+    )
+    monkeypatch.setattr(app.coord_link.connection(), "unwatch_lease", lambda *_: fences.clear())
 
     @app.task(shared=False)
     def step():

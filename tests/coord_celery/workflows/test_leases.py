@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from celery import group
 from coord_celery import LockLost, check_workflow, singleton_task
-from coord_celery.messages.stamps import RECEIPT_STAMP, RUN_STAMP, WorkflowRun
+from coord_celery.messages.stamps import RECEIPT_STAMP, WORKFLOW_STAMP, WorkflowExecution
 from coord_celery.workflows import holding, pending
 
 import coord_core
@@ -27,7 +27,7 @@ def break_lock(bench):
 
 
 def run_of(message):
-    return WorkflowRun.parse(message.headers["stamps"][RUN_STAMP])
+    return WorkflowExecution.parse(message.headers["stamps"][WORKFLOW_STAMP])
 
 
 @pytest.mark.parametrize("is_guarded", [False, True])
@@ -100,7 +100,7 @@ def test_step_that_outlives_the_session_of_its_worker_still_keeps_the_lock(app, 
         until(step._counts_as_running, "it has a read lock again")
         before = step.stop_at_ns
         until(lambda: step.stop_at_ns > before + 5e6, "the lease is extended")
-        return pending.running(app.coord_link.client(), step.run).write().acquire(0) is None
+        return pending.running(app.coord_link.client(), step.execution).write().acquire(0) is None
 
     result = nightly(long.s(), hold=HOUR_S).delay()
     bench.work()
@@ -117,7 +117,7 @@ def test_step_from_another_cluster_fails_and_ends_no_session_with_its_number(app
     with coord_core.connect(app.conf.coord_url) as other, other.lock("/other") as grant:
         stranger = replace(run, id="other", session=grant.session_id, token=run.token if has_same_token else grant.token)
         pending.release_if_ended(app.coord_link.client(), stranger)
-        message.headers["stamps"][RUN_STAMP] = replace(stranger, token=grant.token).stamp()
+        message.headers["stamps"][WORKFLOW_STAMP] = replace(stranger, token=grant.token).stamp()
         message.headers["stamps"][RECEIPT_STAMP] += "-other"
         bench.work()
         grant.check()

@@ -19,7 +19,7 @@ _CALLERS_OF_BODIES = frozenset(
         "add_autoretry_behaviour.<locals>.run",
         "build_tracer.<locals>.trace_task",
         "pydantic_wrapper.<locals>.wrapper",
-        "Body.__get__.<locals>.run.<locals>.<lambda>",
+        "Body.__get__.<locals>.run.<locals>.call_body",
         "Body.__get__.<locals>.run_async",
         "GuardedTask.__call__.<locals>.<lambda>",
     }

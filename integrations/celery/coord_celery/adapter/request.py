@@ -331,6 +331,18 @@ class CoordRequest:
 
     # --- The deferred acknowledgement ---------------------------------------------------------------------------------------------
 
+    def coord_on_start(self) -> None:
+        self._has_started = True
+        if self._is_deferred:
+            self.acknowledge()
+
+    def coord_acknowledge_soon(self, hub: Any) -> None:
+        if hub is None:
+            self._acknowledge_now()
+        else:
+            self._acknowledge_on(hub)
+        self._report_if_delayed()
+
     def _acknowledge_on(self, hub: Any) -> None:
         """Acknowledge on this event loop.  The message counts as acknowledged at once.
 
@@ -392,21 +404,13 @@ def use_request(task: Task, duties: Duties) -> None:
 def start(name: str) -> None:
     """Prefork pool: acknowledge the delivery with this name, unless its task has `acks_late`."""
     if (request := _pop_request(name)) is not None:
-        request._has_started = True
-        if request._is_deferred:
-            request.acknowledge()
+        request.coord_on_start()
 
 
 def acknowledge_soon(name: str, hub: Any) -> None:
     """Other pools: acknowledge on the worker's event loop, which owns the broker connection.  `hub`: None to do it at once."""
-    request = _pop_request(name)
-    if request is None:
-        return
-    if hub is None:
-        request._acknowledge_now()
-    else:
-        request._acknowledge_on(hub)
-    request._report_if_delayed()
+    if (request := _pop_request(name)) is not None:
+        request.coord_acknowledge_soon(hub)
 
 
 def was_given_to_pool(request: Any) -> bool:

@@ -59,7 +59,7 @@ class Plan:
         progress = {name: progress for name, progress in known.items() if progress.until_ms > now_ms - _PROGRESS_RETENTION_MS}
         progress |= {name: _progress_for(known.get(name), entry, now_ms, was_set_back) for name, entry in enabled.items()}
         progress |= {name: progress[name].requested(each, now_ms) for name, each in (requests or {}).items() if name in enabled}
-        retries_ms = former._retries_ms() if former else {}
+        retries_ms = former.retries_ms() if former else {}
         self._shard_plans: list[ShardPlan] = [
             ShardPlan(place, {name: enabled[name] for name in place.progress if name in enabled}, settings, now_ms, retries_ms)
             for place in stored.places(progress)
@@ -74,7 +74,7 @@ class Plan:
         shard_plan.put_back(now_ms)
         return shard_plan.next_ms <= now_ms and self.next() is shard_plan
 
-    def _retries_ms(self) -> dict[str, int]:
+    def retries_ms(self) -> dict[str, int]:
         return {name: at_ms for shard_plan in self._shard_plans for at_ms, name in shard_plan.retries()}
 
 

@@ -30,7 +30,7 @@ from coord_celery.config.setting_names import with_real_names
 from coord_celery.config.settings import Settings
 from coord_celery.pool.contact import Contact
 from coord_celery.pool.deferred_acks import send_ack
-from coord_celery.pool.shared_state import STATE_VARIABLE, LeaseFence, Renewals, SharedState, Slot, StopCause, boottime_ns
+from coord_celery.pool.shared_state import STATE_VARIABLE, LossPolicy, Renewals, SharedState, Slot, StopCause, boottime_ns
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.pool.watchdog import SIGNALS
 from coord_core import Client, errors
@@ -62,14 +62,14 @@ class ProcessConnection(Protocol):
     def client(self) -> Client:
         """Return a client with a session.  Raises `CoordError` if there is none."""
 
-    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[..., None] | None:
+    def watch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> Callable[..., None] | None:
         """Set what to do with this process, or with this task of it, when the lease ends.  Call it before requesting a lock.
 
         Returns a function that does it at once, on any thread, and takes a `cause`; None if the task is not stopped.
         """
 
-    def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
-        """Undo `add_fence`, when the lock is released."""
+    def unwatch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> None:
+        """Undo `watch_lease`, when the lock is released."""
 
     def acknowledge(self, delivery: str) -> None:
         """Acknowledge the message of a task (`pool/deferred_acks.py`)."""
@@ -278,10 +278,10 @@ class ProducerConnection:
             start_thread(partial(_close, former), "coord-close")  # the cluster may not answer
         return client
 
-    def add_fence(self, fence: LeaseFence, task: Stoppable) -> None:
+    def watch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> None:
         """Does nothing: no main process watches this one."""
 
-    def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
+    def unwatch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> None:
         """Does nothing: no main process watches this one."""
 
     def acknowledge(self, delivery: str) -> None:
@@ -309,8 +309,8 @@ class PoolChildConnection:
         #: The id of the session to which `_client` is attached.
         self._session = 0
         #: One for each run or step in this process that must be stopped if its lock is lost.  The slot has the strongest of them.
-        self._fences: list[LeaseFence] = []
-        #: For each run with the fence `RETAKE`: the session that has its permits.
+        self._loss_policies: list[LossPolicy] = []
+        #: For each run with the loss policy `RETAKE`: the session that has its permits.
         self._permits: dict[object, int] = {}
         self._counting = RLock()
         self._opening = threading.Lock()
@@ -347,20 +347,20 @@ class PoolChildConnection:
             finally:
                 self._opening.release()
 
-    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[..., None] | None:
-        if not fence:
+    def watch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> Callable[..., None] | None:
+        if not loss_policy:
             return None
-        self._fences.append(fence)
-        self._write_fence()
-        return partial(self._stop_process, LeaseFence.ABORT if fence is LeaseFence.RETAKE else fence)
+        self._loss_policies.append(loss_policy)
+        self._write_loss_policy()
+        return partial(self._stop_process, LossPolicy.ABORT if loss_policy is LossPolicy.RETAKE else loss_policy)
 
-    def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
-        if fence:
-            self._fences.remove(fence)
-            self._write_fence()
+    def unwatch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> None:
+        if loss_policy:
+            self._loss_policies.remove(loss_policy)
+            self._write_loss_policy()
 
     def set_permits_session(self, run: object, session_id: int) -> None:
-        """Tell the main process which session has the permits of a run with the fence `RETAKE`.  0: the run has ended."""
+        """Tell the main process which session has the permits of a run with the loss policy `RETAKE`.  0: the run has ended."""
         with self._counting:
             self._permits[run] = session_id
             if not session_id:
@@ -368,7 +368,7 @@ class PoolChildConnection:
             self.slot().set_permits_session(min(self._permits.values(), default=0))
 
     def set_deadline(self, deadline_ns: int) -> None:
-        """Let the fence stop this process at this time (`boottime_ns`), even if the worker's session is still valid.  0: never."""
+        """Have this process stopped at this time (`boottime_ns`), even if the worker's session is still valid.  0: never."""
         if self._slot is not None:
             self._slot.set_deadline(deadline_ns)
 
@@ -378,10 +378,10 @@ class PoolChildConnection:
     def close(self) -> None:
         """Does nothing: the main process closes the attachment when this child has ended."""
 
-    def _stop_process(self, fence: LeaseFence, cause: StopCause = StopCause.LOCK_TAKEN) -> None:
-        if fence is LeaseFence.ABORT:
+    def _stop_process(self, loss_policy: LossPolicy, cause: StopCause = StopCause.LOCK_TAKEN) -> None:
+        if loss_policy is LossPolicy.ABORT:
             self.slot().set_kill_cause(cause)
-        os.kill(os.getpid(), SIGNALS[fence])
+        os.kill(os.getpid(), SIGNALS[loss_policy])
 
     def _wait_for_session(self, timeout_s: float) -> int:
         """Return the id of the worker's session, once its lease is valid.  Raises `Unavailable` after the timeout."""
@@ -389,7 +389,7 @@ class PoolChildConnection:
         while True:
             now_ns = boottime_ns()
             lease = self._shared_state.lease()
-            if lease.session and now_ns < lease.fence_at_ns:
+            if lease.session and now_ns < lease.stop_at_ns:
                 return lease.session
             if now_ns >= deadline_ns:
                 raise errors.Unavailable(NO_SESSION)
@@ -410,7 +410,7 @@ class PoolChildConnection:
         attachment = client.session.attachment_id
         assert attachment is not None
         self.slot().attach(session, attachment)
-        self._write_fence()
+        self._write_loss_policy()
         self._client = client
         self._session = session
         return client
@@ -431,6 +431,6 @@ class PoolChildConnection:
         lease = self._shared_state.lease()
         return lease.end_ns / 1e9 if lease.session == session else None
 
-    def _write_fence(self) -> None:
+    def _write_loss_policy(self) -> None:
         if self._slot is not None:
-            self._slot.set_fence(max(self._fences, default=LeaseFence.NONE))
+            self._slot.set_loss_policy(max(self._loss_policies, default=LossPolicy.NONE))

@@ -106,7 +106,7 @@ def shared_rate_path(name: str, key: str | None) -> str:
     return f"{_task_prefix(SHARED_ROOT, name.removeprefix('/'))}{_segment(key or '', KEY_BYTES_MAX)}/rate"
 
 
-def queue_key(path: str, digest: str = "next") -> str:
+def waiting_queue_of(path: str, digest: str = "next") -> str:
     """Return the key of a queue of tasks whose first need is at `path`.  `Park` uses the path itself."""
     return f"{path} {digest}"
 
@@ -214,29 +214,29 @@ def parked_id(task_id: str, retries: int, replacements: int, message_id: str | N
     return own if message_id is None else f"{own}#{hashlib.sha256(message_id.encode()).hexdigest()[:12]}"
 
 
-def spare_id(piece_id: str) -> str:
+def spare_id(parked_id: str) -> str:
     """Return the id of the spare for a parked task."""
-    return piece_id + _SPARE_SUFFIX
+    return parked_id + _SPARE_SUFFIX
 
 
-def is_spare(piece_id: str) -> bool:
-    return piece_id.endswith(_SPARE_SUFFIX)
+def is_spare(parked_id: str) -> bool:
+    return parked_id.endswith(_SPARE_SUFFIX)
 
 
 def is_uuid(text: str) -> bool:
     return _UUID.fullmatch(text) is not None
 
 
-def task_id_of(piece_id: str, known: Container[str] = ()) -> str:
+def task_id_of(parked_id: str, known: Container[str] = ()) -> str:
     """Return the more likely one of `task_ids_of`: "job.2" is a retry of "job" only if that id is known, or is a UUID."""
-    candidates = sorted(task_ids_of(piece_id.removesuffix(_SPARE_SUFFIX)), key=len)
+    candidates = sorted(task_ids_of(parked_id.removesuffix(_SPARE_SUFFIX)), key=len)
     short, long = candidates[0], candidates[-1]
     return short if long not in known and (short in known or is_uuid(short)) else long
 
 
-def task_ids_of(piece_id: str) -> set[str]:
+def task_ids_of(parked_id: str) -> set[str]:
     """Return the task id of a parked task.  There are two candidates if it ends like the id of a retry."""
-    own = _MESSAGE_SUFFIX.sub("", piece_id)
+    own = _MESSAGE_SUFFIX.sub("", parked_id)
     return {unquote(own), unquote(_ATTEMPT_SUFFIX.sub("", own, count=1))}
 
 

@@ -18,6 +18,7 @@ from coord_celery.cluster.paths import is_spare
 from coord_celery.commands.pause import find_limit
 from coord_celery.commands.purged_calls import Purger
 from coord_celery.commands.table import table
+from coord_celery.definition.limit import root_of
 from coord_celery.waiting.purge import Backlog, Selection, WaitingCall, limits_by_task
 from coord_celery.watching.reports.queues import declared_queues
 from coord_core.protocol.parking import PIECES_PURGED_MAX
@@ -60,7 +61,7 @@ def purge(ctx: click.Context, task: str | None, limit: str | None, queues: tuple
 def _selected_tasks(app: Celery, task: str | None, limit: str | None) -> frozenset[str] | None:
     if limit is None:
         return None if task is None else frozenset({task})
-    root = find_limit(app, limit, key=None)._root
+    root = root_of(find_limit(app, limit, key=None))
     names = frozenset(name for name, roots in limits_by_task(app).items() if root in roots)
     if task is None:
         return names
@@ -88,7 +89,7 @@ def _check_names(kind: str, names: frozenset[str] | None, *, known: set[str]) ->
 
 
 def _confirm(calls: Sequence[WaitingCall]) -> None:
-    counts = Counter(call.task for call in calls if not is_spare(call.piece.id))
+    counts = Counter(call.task for call in calls if not is_spare(call.parked.id))
     for line in table(("task", "waiting"), ([name, f"{count:,}"] for name, count in counts.most_common())):
         click.echo(line)
     click.confirm(f"Delete {_waiting_calls(counts.total())}? This cannot be undone", abort=True)

@@ -18,7 +18,7 @@ from coord_celery.events.records import TaskDelivery, encode, identify, in_batch
 from coord_celery.events.settings import EventsSettings
 from coord_celery.messages.copies import SENT_AGAIN_S, run_record_path
 from coord_celery.messages.headers import HELD_HEADER, Reservation, WindowHeader, may_share_id, message_id_of, random_id
-from coord_celery.messages.stamps import STEP_STAMP, WorkflowRun, stamp_in
+from coord_celery.messages.stamps import STEP_STAMP, WorkflowExecution, stamp_in
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon_reservation
 from coord_celery.running.results import is_readable
@@ -64,7 +64,7 @@ class Purger:
             self._state_of(call)  # delete nothing while a result backend is down
         self.unfinished = list(calls)
         try:
-            removed = Jobs(self._client).purge(calls[0].lot, [call.piece for call in calls])
+            removed = Jobs(self._client).purge(calls[0].lot, [call.parked for call in calls])
         except (errors.RetryableError, errors.RequestError) as error:
             if not isinstance(error, errors.OutcomeUnknown):
                 self.unfinished = []
@@ -76,7 +76,7 @@ class Purger:
         return len(removed)
 
     def _count(self, call: WaitingCall, *, is_removed: bool) -> None:
-        if is_spare(call.piece.id):  # its own call has ended as skipped
+        if is_spare(call.parked.id):  # its own call has ended as skipped
             return
         if is_removed:
             self.deleted += 1
@@ -119,7 +119,7 @@ class Purger:
 
     def _end(self, call: WaitingCall, request: Context, holders: Holders) -> bool:
         """Return False if the call has no result of its own: it is a spare, or another message has its task id."""
-        if is_spare(call.piece.id) or self._has_later_message(request):
+        if is_spare(call.parked.id) or self._has_later_message(request):
             return False
         if holders.is_running(call) and not _follows_own_run(request):
             return False
@@ -128,7 +128,7 @@ class Purger:
         if is_revoked:
             self._store_result(call, request, state)
         if stamp := stamp_in(vars(request)):
-            self._end_step(WorkflowRun.parse(stamp), request)
+            self._end_step(WorkflowExecution.parse(stamp), request)
         return is_revoked
 
     def _has_later_message(self, request: Context) -> bool:
@@ -149,11 +149,11 @@ class Purger:
         if task is not None:
             replies.forward(task, request.id, states.REVOKED, TaskRevokedError(REASON), request.reply_to)
 
-    def _end_step(self, run: WorkflowRun, request: Context) -> None:
+    def _end_step(self, execution: WorkflowExecution, request: Context) -> None:
         if step_id := stamp_in(vars(request), STEP_STAMP):
-            pending.remove(self._client, run, step_id)
-        if pending.release_if_ended(self._client, run):
-            workflow_calls.end(self._app, run)
+            pending.remove(self._client, execution, step_id)
+        if pending.release_if_ended(self._client, execution):
+            workflow_calls.end(self._app, execution)
 
     def _backend_of(self, call: WaitingCall) -> Any:
         """A task can have its own backend, and a deploy can have removed the task."""
@@ -189,7 +189,7 @@ def _follows_own_run(request: Context) -> bool:
 def _takes_lock(task: Any) -> bool:
     """Return whether the cluster would know if the task ran.  It does not for one that has only a rate."""
     options = getattr(task, "coord_options", None)
-    return options is not None and bool(options._locks or options.limits)
+    return options is not None and bool(options.rules.locks or options.limits)
 
 
 def _is_of_another_run(state: str | None, request: Context, *, takes_lock: bool) -> bool:

@@ -105,7 +105,7 @@ def _tasks(app: Celery) -> RefusedTasks:
 def _format_row(task: RefusedTask) -> list[str]:
     why = task.why or "it may run with the present settings; the worker's log says why it did not"
     name = "-" if task.message is None else str(task.message.headers.get("task"))
-    return [task.id, name, _format_call(task.call), show_duration(task.piece.waited), why]
+    return [task.id, name, _format_call(task.call), show_duration(task.parked.waited), why]
 
 
 def _format_call(call: Any) -> str:
@@ -122,9 +122,9 @@ def _format_call(call: Any) -> str:
 def _format_json(task: RefusedTask) -> str:
     facts: dict[str, Any] = {
         "id": task.id,
-        "key": task.piece.key,
+        "key": task.parked.key,
         "task": None,
-        "since_seconds": task.piece.waited,
+        "since_seconds": task.parked.waited,
         "why": task.why,
     }
     if task.message is not None:

@@ -62,22 +62,24 @@ _SECRET_ARGUMENT = re.compile(rf"(?:^|,)({'|'.join(sorted(SECRET_NAMES))})=")
 _PASS_BY_NAME_HINT = "pass the argument by name, or give a function of the call's arguments as key"
 
 
+class KeyInternals(Protocol):
+    """What this module uses of `tasks.internals.Internals`."""
+
+    @property
+    def tenant_of(self) -> TenantOf: ...
+    def key_of_run(self, args: Any, kwargs: Any) -> str: ...
+    def parameters(self, *, is_passed_on: bool) -> Parameters: ...
+
+
 class Keyed(Protocol):
     """The type of `GuardedTask` for this module, which that class imports."""
 
+    @property
+    def coord_internals(self) -> KeyInternals: ...
     def coord_key(self, args: Any, kwargs: Any) -> str: ...
-    def _key_of_run(self, args: Any, kwargs: Any) -> str: ...
-    def _coord_parameters(self, *, is_passed_on: bool) -> Parameters: ...
 
     def __getattr__(self, name: str) -> Any:
         """The attributes of Celery's `Task`, which has no types."""
-
-
-class KeyedByTenant(Keyed, Protocol):
-    """The type of `SingletonTask` for this module."""
-
-    @property
-    def _tenant_of(self) -> TenantOf: ...
 
 
 class _NotFoundError(Exception):
@@ -90,10 +92,10 @@ class _UnknownArgument:
     def __init__(self, name: str) -> None:
         self._name = name
 
-    def _raise_not_found(self, *_: Any) -> NoReturn:
+    def raise_not_found(self, *_: Any) -> NoReturn:
         raise _NotFoundError(self._name)
 
-    __repr__ = __format__ = __bool__ = __eq__ = __hash__ = __getattr__ = __getitem__ = __int__ = _raise_not_found
+    __repr__ = __format__ = __bool__ = __eq__ = __hash__ = __getattr__ = __getitem__ = __int__ = raise_not_found
 
 
 def call_key(
@@ -259,7 +261,7 @@ def _call_function(
         return function(*args, **kwargs)
     result = _call_key_function(function, parameters().places(args, kwargs), args, kwargs)
     if isinstance(result, _UnknownArgument):
-        result._raise_not_found()
+        result.raise_not_found()
     return result
 
 
@@ -344,7 +346,7 @@ def warn_of_guessed_key(task: Keyed, args: Any, kwargs: Any) -> None:
     kwargs = kwargs or {}
     if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):  # no positional arguments, or Celery refuses them
         return
-    parameters = task._coord_parameters(is_passed_on=False)
+    parameters = task.coord_internals.parameters(is_passed_on=False)
     if not parameters.opaque_layers:
         return
     if vars(task).get("_coord_warned_of_guess"):
@@ -368,7 +370,7 @@ def _guessed_key_names(task: Keyed, places: Places) -> set[str]:
         return set()
 
     options = task.coord_options
-    names = set(options._key_names or ())
+    names = set(options.rules.key_names or ())
     for key in (options.key, *(limit.key for limit in options.limits)):
         if isinstance(key, str):
             names |= template_fields(key)
@@ -377,7 +379,7 @@ def _guessed_key_names(task: Keyed, places: Places) -> set[str]:
     return names.intersection(places.guessed)
 
 
-def _key_in_worker(task: KeyedByTenant, args: Any, kwargs: Any, serializer: str) -> str:
+def _key_in_worker(task: Keyed, args: Any, kwargs: Any, serializer: str) -> str:
     """Return the key that the worker will calculate.  Raises kombu's `EncodeError` if the call cannot be sent."""
     args = args or ()
     kwargs = kwargs or {}
@@ -403,8 +405,8 @@ def key_of_call(task: Keyed, args: Any, kwargs: Any) -> str:
     was_serialized = received_kwargs is not kwargs
     if was_serialized:
         with contextlib.suppress(Exception):  # the key function may only work with the caller's objects, before serialization
-            return task._key_of_run(received_args, received_kwargs)
-    return task._key_of_run(args, kwargs)
+            return task.coord_internals.key_of_run(received_args, received_kwargs)
+    return task.coord_internals.key_of_run(args, kwargs)
 
 
 def as_received(task: Keyed, args: Any, kwargs: Any) -> tuple[Any, Any]:
@@ -464,7 +466,7 @@ def arguments_for_key(task: Keyed, args: Any, kwargs: Any, request: Any) -> tupl
     sent_kwargs = request.kwargs or {}
     if _are_same_objects(args, kwargs, sent_args, sent_kwargs):
         return args, kwargs
-    if getattr(task.coord_options, "_reserves", False):
+    if task.coord_options.rules.reserves:
         return sent_args, sent_kwargs
     if not _has_key_arguments(task, args, kwargs, removed=sent_kwargs.keys() - kwargs.keys()):
         return sent_args, sent_kwargs
@@ -482,7 +484,7 @@ def _are_same_objects(args: Any, kwargs: Any, sent_args: Any, sent_kwargs: Any) 
 def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, *, removed: set[str]) -> bool:
     """Return whether the changed arguments are enough for the key.  `removed`: the keywords that only the message has."""
     key = task.coord_options.key
-    unique_on = task.coord_options._key_names
+    unique_on = task.coord_options.rules.key_names
     try:
         if callable(key):
             signature = read_signature(key)
@@ -498,7 +500,7 @@ def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, *, removed: set[str]
         needed = frozenset(unique_on)
     else:
         needed = template_fields(key)
-    declared = task._coord_parameters(is_passed_on=True).declared
+    declared = task.coord_internals.parameters(is_passed_on=True).declared
     return needed <= {*declared.parameters, *kwargs}
 
 
@@ -526,15 +528,15 @@ def _schema_of_connection(headers: Mapping[str, Any]) -> object:
     return headers.get(_SCHEMA_HEADER) or import_module("django.db").connection.schema_name
 
 
-def set_tenant_header(task: KeyedByTenant, headers: MutableMapping[str, Any]) -> None:
+def set_tenant_header(task: Keyed, headers: MutableMapping[str, Any]) -> None:
     """Put the tenant of a call into its headers."""
-    tenant = task._tenant_of(headers)
+    tenant = task.coord_internals.tenant_of(headers)
     headers.pop(TENANT_HEADER, None)
     if tenant:
         headers[TENANT_HEADER] = str(tenant)
 
 
-def headers_of_run(task: KeyedByTenant) -> Mapping[str, Any]:
+def headers_of_run(task: Keyed) -> Mapping[str, Any]:
     """Return the headers of the running task.  If another program has sent it, this worker adds the tenant.
 
     A direct call belongs to the tenant of the task that makes it, such as Celery's `map`.
@@ -557,7 +559,7 @@ def headers_of_run(task: KeyedByTenant) -> Mapping[str, Any]:
     return headers
 
 
-def key_of_message(task: KeyedByTenant, args: Any, kwargs: Any, headers: Mapping[str, Any], serializer: str | None = None) -> str:
+def key_of_message(task: Keyed, args: Any, kwargs: Any, headers: Mapping[str, Any], serializer: str | None = None) -> str:
     """Return the key of a call, with the tenant that the headers of its message name.
 
     `serializer`: the call's serializer, which a publisher must give.  None: the arguments are from a message that was received.

@@ -13,7 +13,7 @@ from typing import Any
 from celery import Task
 
 from coord_celery.definition.limit import Limit, register_limits
-from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions, names_in_key
+from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions, check_key_names, names_in_key
 from coord_celery.definition.parameters import Parameters
 
 #: The class attributes that hold a task's options, with the type of each.
@@ -79,7 +79,7 @@ def _has_options(task_class: type, name: str) -> bool:
 def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> None:
     """Raise `ValueError` if the key names an argument that neither the body nor one of its wrappers has."""
     if names := names_in_key(options):
-        options._check_against(parameters().accepted(names))
+        check_key_names(options, parameters().accepted(names))
 
 
 def check_plain(task: Task) -> None:
@@ -134,7 +134,7 @@ def _warn_of_rate_limit(task_class: Any, options: GuardOptions) -> None:
 
 def _warn_of_repeats(task_class: Any, options: SingletonOptions) -> None:
     """Warn if Celery may repeat a task whose cooldown starts with the run.  The cooldown only delays the second run."""
-    if not options.cooldown or not options._is_over_at_start:
+    if not options.cooldown or not options.rules.is_over_at_start:
         return
 
     remedies = {"acks_late": "set its acks_late=False", "autoretry_for": "remove its autoretry_for"}

@@ -61,7 +61,7 @@ def hides_key(task: Any, options: Mapping[str, Any]) -> bool:
     """Return whether a call with these options hides arguments that its key may show, because all of them are the key."""
     if options.get("argsrepr") is None and options.get("kwargsrepr") is None:
         return False
-    uses_all_arguments = task.coord_options.key is None and task.coord_options._key_names is None
+    uses_all_arguments = task.coord_options.key is None and task.coord_options.rules.key_names is None
     return uses_all_arguments and not hash_setting(task.app)
 
 

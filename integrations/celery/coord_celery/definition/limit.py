@@ -11,7 +11,7 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from email.utils import parsedate_to_datetime
-from functools import cached_property
+from functools import lru_cache
 from numbers import Real
 from typing import Any, TypeGuard
 from weakref import WeakKeyDictionary
@@ -81,7 +81,7 @@ class Limit:
         if isinstance(self.key, str) and "{" not in self.key:
             faults.append(f'key {self.key!r} names no argument: write key="{{{self.key}}}"')
         if not faults and not callable(self.cost):
-            faults += self._cost_errors(self.cost)
+            faults += _cost_errors(self, self.cost)
         if faults:
             raise ValueError(f"Limit({self.name!r}): {'; '.join(faults)}")
 
@@ -95,7 +95,7 @@ class Limit:
         if self.key is None:
             if key is not None:
                 raise TypeError(f"the limit {self.name!r} has no key")
-            return self._root
+            return root_of(self)
 
         if key is None:
             raise TypeError(f"the limit {self.name!r} needs a key")
@@ -130,64 +130,63 @@ class Limit:
     def _set_pause(self, seconds: float | None, key: object, app: Celery | None) -> float:
         if app is None:
             app = self._default_app()
-        path = self._root if key is None else self.path(key, app)
+        path = root_of(self) if key is None else self.path(key, app)
         if not _uses_cluster(app):
             return 0.0
 
         try:
-            return Jobs(app.coord_link.client()).pause(path, seconds, keep_s=self._fill_s)
+            return Jobs(app.coord_link.client()).pause(path, seconds, keep_s=fill_s(self))
         except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
             raise CoordUnavailable(path, None, str(error)) from error
 
     def _default_app(self) -> Celery:
         """Return the app whose tasks have this limit.  If there is not exactly one, return the current app."""
-        owners = [app for app in list(_limits_by_app) if self._root in limits_of(app)]
+        owners = [app for app in list(_limits_by_app) if root_of(self) in limits_of(app)]
         if len(owners) == 1:
             return owners[0]
         if current_task:
             return current_task.app
         return current_app
 
-    def _pause_paths(self, key: str | None) -> tuple[str, ...]:
-        """Return the paths whose pause holds up a call.  `key`: as the cluster gets it."""
-        if key is None:
-            return (self._root,)
-        return (self._root, shared_path(self.name, key))
 
-    def _amount(self, cost: Any) -> int:
-        """Return a call's cost as a number of permits.  Raises `ValueError` if it is invalid, or can never fit."""
-        for fault in self._cost_errors(cost):
-            raise ValueError(f"Limit({self.name!r}): {fault}")
-        amount: int = math.ceil(cost)
-        return max(1, amount)
+def root_of(limit: Limit) -> str:
+    """Return the limit's name as a path."""
+    return shared_path(limit.name, None)
 
-    def _cost_errors(self, cost: Any) -> Iterable[str]:
-        is_valid_type = isinstance(cost, Real | Decimal) and not isinstance(cost, bool)
-        if not is_valid_type:
-            yield f"the cost must be a number, not {type(cost).__name__}"
-        elif cost != cost or cost < 0:  # only NaN differs from itself
-            yield f"the cost must be a number from 0, not {cost}"
-        elif self.limit is not None and cost > self.limit:
-            yield f"a cost of {cost} never fits into limit={self.limit}"
-        elif self.rate_limit is not None and cost > self.burst:
-            yield f"a cost of {cost} never fits into burst={self.burst}, which is the most that can start at once"
 
-    @cached_property
-    def _starts_a_second(self) -> float:
-        """How many runs may start in a second; 0: any number."""
-        return starts_a_second(self.rate_limit)
+def pause_paths(limit: Limit, key: str | None) -> tuple[str, ...]:
+    """Return the paths whose pause holds up a call.  `key`: as the cluster gets it."""
+    if key is None:
+        return (root_of(limit),)
+    return (root_of(limit), shared_path(limit.name, key))
 
-    @property
-    def _fill_s(self) -> float:
-        """How many seconds the rate limiter takes to refill its whole burst."""
-        if not self._starts_a_second:
-            return 0
-        return min(self.burst / self._starts_a_second, _PAUSE_S_MAX)
 
-    @property
-    def _root(self) -> str:
-        """The name as a path."""
-        return shared_path(self.name, None)
+def fill_s(limit: Limit) -> float:
+    """Return how many seconds the rate limiter takes to refill its whole burst."""
+    per_s = starts_a_second(limit.rate_limit)
+    if not per_s:
+        return 0
+    return min(limit.burst / per_s, _PAUSE_S_MAX)
+
+
+def amount_of(limit: Limit, cost: Any) -> int:
+    """Return a call's cost as a number of permits.  Raises `ValueError` if it is invalid, or can never fit."""
+    for fault in _cost_errors(limit, cost):
+        raise ValueError(f"Limit({limit.name!r}): {fault}")
+    amount: int = math.ceil(cost)
+    return max(1, amount)
+
+
+def _cost_errors(limit: Limit, cost: Any) -> Iterable[str]:
+    is_valid_type = isinstance(cost, Real | Decimal) and not isinstance(cost, bool)
+    if not is_valid_type:
+        yield f"the cost must be a number, not {type(cost).__name__}"
+    elif cost != cost or cost < 0:  # only NaN differs from itself
+        yield f"the cost must be a number from 0, not {cost}"
+    elif limit.limit is not None and cost > limit.limit:
+        yield f"a cost of {cost} never fits into limit={limit.limit}"
+    elif limit.rate_limit is not None and cost > limit.burst:
+        yield f"a cost of {cost} never fits into burst={limit.burst}, which is the most that can start at once"
 
 
 def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> None:
@@ -196,12 +195,12 @@ def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> Non
         return
 
     limits_by_task = _limits_by_app.setdefault(app, {})
-    own_limits = {limit._root: limit for limit in limits}
+    own_limits = {root_of(limit): limit for limit in limits}
     for name, other_limits in limits_by_task.items():
         if name == task_name:
             continue
         for other in other_limits:
-            limit = own_limits.get(other._root)
+            limit = own_limits.get(root_of(other))
             if limit is not None and _describe_limit(limit) != _describe_limit(other):
                 raise ValueError(
                     f"the limit {limit.name!r} is {_describe_limit(limit)} in {task_name}, but {_describe_limit(other)} in {name}:"
@@ -211,11 +210,11 @@ def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> Non
 
 
 def limits_of(app: Celery) -> dict[str, Limit]:
-    """Return the limits of an app's tasks, by their `_root`."""
+    """Return the limits of an app's tasks, by their names as paths."""
     limits_by_root = {}
     for limits in list(_limits_by_app.get(app, {}).values()):
         for limit in limits:
-            limits_by_root[limit._root] = limit
+            limits_by_root[root_of(limit)] = limit
     return limits_by_root
 
 
@@ -270,6 +269,7 @@ def _describe_limit(limit: Limit) -> str:
     return f"(limit={limit.limit}, rate_limit={limit.rate_limit!r}, burst={limit.burst}, {key})"
 
 
+@lru_cache(maxsize=1024, typed=True)
 def starts_a_second(rate_limit: str | float | None) -> float:
     """Return the rate.  It is a little lower than the user's, so that no period has one start too many if starts are delayed."""
     starts = rate_limit

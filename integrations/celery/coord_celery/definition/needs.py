@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from coord_celery.cluster.paths import queue_key, rate_path, shared_path, shared_rate_path
-from coord_celery.definition.limit import Limit
+from coord_celery.cluster.paths import rate_path, shared_path, shared_rate_path, waiting_queue_of
+from coord_celery.definition.limit import Limit, pause_paths, starts_a_second
 from coord_celery.definition.options import GuardOptions
 from coord_core.client.jobs import rate_need
 from coord_core.protocol.jobs import LOCK, PERMITS, RATE, Need
@@ -49,7 +49,8 @@ class Demand:
     """The fields of `AcquireAll` and `Wait` that follow from a task's options and a call's arguments."""
 
     needs: tuple[Need, ...]
-    key: str
+    #: The queue of the parking lot in which the call waits.  The cluster calls that its key.
+    waiting_queue: str
     ordered: bool
     grace_ms: int
     route: str = ""
@@ -67,11 +68,11 @@ def demand_of(
 
     `name`, `key`, `limit`, `rate` (starts a second): those of the task and its call.  `route`: the broker's queue.
     """
-    path = options._gate_path(name, key)
+    path = options.rules.gate_path(name, key)
     own = _own_need(options, path, limit)
     own_rate = None
     if rate:
-        own_rate = rate_need(rate_path(name, key), rate, options._starts_at_once)
+        own_rate = rate_need(rate_path(name, key), rate, options.rules.starts_at_once)
     tenant = _tenant_of(options, key, limit, rate, uses)
     needs = _in_claim_order(own, own_rate, uses, tenant)
     group = tenant.group
@@ -81,29 +82,29 @@ def demand_of(
     # for a late one.  If the options promise an order and the task has no shared limits, it waits a day (ADR 115).
     if own is not None and own.limit == 1:
         grace_ms = GRACE_MS_DEFAULT
-        if options._keeps_order and not uses:
+        if options.rules.keeps_order and not uses:
             grace_ms = GRACE_MS_MAX
         if len(needs) == 1:
             route_id = ""
-        return Demand(needs, key=queue_key(path), ordered=True, grace_ms=grace_ms, route=route_id, group=group)
+        return Demand(needs, waiting_queue=waiting_queue_of(path), ordered=True, grace_ms=grace_ms, route=route_id, group=group)
 
     # Otherwise, calls with the same needs and route share a queue.  At a shared lock, it is one ordered queue for all tasks.
     paths = [need.path for need in needs]
     first_path = paths[0] if paths else path
     if any(need.kind == LOCK for need in needs):
-        queue = queue_key(first_path, _digest(route, "", *paths))
-        return Demand(needs, key=queue, ordered=True, grace_ms=GRACE_MS_DEFAULT, route=route_id, group=group)
+        queue = waiting_queue_of(first_path, _digest(route, "", *paths))
+        return Demand(needs, waiting_queue=queue, ordered=True, grace_ms=GRACE_MS_DEFAULT, route=route_id, group=group)
 
     # Without a lock, each task has its own queue.
-    queue = queue_key(first_path, _digest(route, name, *paths))
-    return Demand(needs, key=queue, ordered=False, grace_ms=_UNORDERED_GRACE_MS, route=route_id, group=group)
+    queue = waiting_queue_of(first_path, _digest(route, name, *paths))
+    return Demand(needs, waiting_queue=queue, ordered=False, grace_ms=_UNORDERED_GRACE_MS, route=route_id, group=group)
 
 
 def _own_need(options: GuardOptions, path: str, limit: int | None) -> Need | None:
     """Return the permit or the lock of the call's own key."""
     if limit is not None:
         return Need(PERMITS, path, amount=1, limit=int(limit))
-    if options._locks:
+    if options.rules.locks:
         return Need(LOCK, path)
     return None
 
@@ -123,9 +124,9 @@ def _in_claim_order(own: Need | None, own_rate: Need | None, uses: Sequence[Use]
 def _tenant_of(options: GuardOptions, key: str, limit: int | None, rate: float, uses: Sequence[Use]) -> _Tenant:
     """Return the key that stands for the call's tenant: the one with the highest limit, and among those with the highest rate."""
     candidates = []
-    has_key = bool(options.key) or options._key_names != ()
+    has_key = bool(options.key) or options.rules.key_names != ()
     is_limited = bool(limit or rate)
-    can_have_backlog = is_limited or options._keeps_order
+    can_have_backlog = is_limited or options.rules.keeps_order
     if has_key and can_have_backlog:
         candidates.append(_Tenant(limit=limit or 1, rate=rate, group=_digest(key)))
     for use in uses:
@@ -135,7 +136,7 @@ def _tenant_of(options: GuardOptions, key: str, limit: int | None, rate: float, 
 
 
 def _tenant_of_limit(limit: Limit, key: str) -> _Tenant:
-    rate = limit._starts_a_second
+    rate = starts_a_second(limit.rate_limit)
     if limit.limit == 1:
         rate = max(rate, _RATE_OF_LOCK)
     return _Tenant(limit=limit.limit or 1, rate=rate, group=_digest(key))
@@ -144,7 +145,7 @@ def _tenant_of_limit(limit: Limit, key: str) -> _Tenant:
 def _needs_of(use: Use, tenant: _Tenant) -> list[tuple[int, Need]]:
     """Return the needs of one of the task's `limits`, each with its rank in the order of claims."""
     limit = use.limit
-    pauses = limit._pause_paths(use.key)
+    pauses = pause_paths(limit, use.key)
     is_keyed = use.key is not None
     ranked = []
 
@@ -158,7 +159,7 @@ def _needs_of(use: Use, tenant: _Tenant) -> list[tuple[int, Need]]:
         rank = _KEYED_LIMIT if is_keyed else _SHARED_LIMIT
         ranked.append((rank, need))
 
-    if rate := limit._starts_a_second:
+    if rate := starts_a_second(limit.rate_limit):
         need = rate_need(shared_rate_path(limit.name, use.key), rate, burst=limit.burst, amount=use.cost, pauses=pauses)
         if is_keyed:
             rank = _KEYED_RATE

@@ -3,19 +3,20 @@
 Rule: a misspelt option or an invalid value fails at import, with a hint.  It is never passed on to Celery, which would set it as an
 attribute that nothing reads.
 
-Options are immutable, so the properties that each publish reads are calculated only once.
+The plugin's other modules mostly read `options.rules` (`rules.py`), which are calculated only once.
 """
 
 import inspect
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from coord_celery.cluster.paths import lock_path, permits_path
 from coord_celery.definition.call_key import KeyFunction, template_fields
-from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, returned_rate, starts_a_second
+from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, root_of
+from coord_celery.definition.rules import Rules
 from coord_core.client import arguments
 from coord_core.protocol.locks import CLOSED_MS_MAX
 from coord_core.protocol.parking import WAITING_MAX
@@ -27,9 +28,6 @@ REPLACED_POLL_INTERVAL_S = 60.0
 
 #: The maximum length of `limits`.  Each can be two of the needs of a job, and the task has some of its own.
 LIMITS_MAX = 60
-
-#: The positional and keyword arguments of a call of a task.
-type Call = tuple[Sequence[Any], Mapping[str, Any]]
 
 SCOPES = ("queued", "running", "both")
 ON_DUPLICATE = ("return", "raise", "ignore", "replace")
@@ -82,118 +80,10 @@ class GuardOptions:
         if faults:
             raise ValueError("; ".join(faults))
 
-    @cached_property
-    def _key_names(self) -> tuple[str, ...] | None:
-        """The names of the arguments that make the key; None: all arguments."""
-        if self.unique_on is None:
-            return None
-        if isinstance(self.unique_on, str):
-            return (self.unique_on,)
-        return tuple(self.unique_on)
-
     @property
-    def _conflict(self) -> str:
-        """What a task does at run if its lock or permit is not free: wait, join, skip or fail."""
+    def rules(self) -> Rules:
+        """For the plugin's own code: what follows from the options."""
         raise NotImplementedError
-
-    @property
-    def _when_limit_is_full(self) -> str:
-        """What a task does if one of its `limits` is reached: wait, skip or fail."""
-        return self._conflict
-
-    @property
-    def _waiting_at_limit_max(self) -> int | None:
-        """How many tasks may wait for one of its `limits`; None: any number."""
-        return self.max_waiting
-
-    @property
-    def _locks(self) -> bool:
-        """Whether a run takes a lock or a permit of its own key."""
-        return True
-
-    @property
-    def _waiting_max(self) -> int | None:
-        """How many tasks may wait for one key; None: any number."""
-        return self.max_waiting
-
-    @property
-    def _merges_waiting(self) -> bool:
-        """Whether one waiting task does the work of later ones, although the options do not say to skip any."""
-        if self.max_waiting is not None:
-            return False
-        return self._waiting_max == 1 and self._conflict in ("wait", "join")
-
-    @property
-    def _keeps_order(self) -> bool:
-        """Whether the tasks of one key run in the order in which they have reached a worker."""
-        if self._conflict != "wait":
-            return False
-        return self._locks or bool(self.limits)
-
-    @property
-    def _calls_are_duplicates(self) -> bool:
-        """Whether one run can stand for another call with its key.  Otherwise each call is distinct work, and is not repeated."""
-        return False
-
-    def _limit_of(self, call: Call) -> int | None:
-        """Return how many runs the key of this call can have at a time; None if it has no permits."""
-        return None
-
-    @property
-    def _parked_s(self) -> float | None:
-        """How many seconds a task stays parked if its turn does not come; None: as long as it takes."""
-        return self.wait_timeout
-
-    @property
-    def _is_over_at_start(self) -> bool:
-        """Whether the lock is released before the body runs."""
-        return False
-
-    @property
-    def _cooldown_s(self) -> float:
-        """For how many seconds after a run no other starts."""
-        return 0
-
-    @property
-    def _fails_in_outage(self) -> bool:
-        """Whether a task that is about to run fails if the cluster does not answer."""
-        return self.on_unavailable is not None and self.on_unavailable[1] == "fail"
-
-    @property
-    def _is_free_while_running(self) -> bool:
-        """Whether a task can be queued while another one with its key runs."""
-        return True
-
-    @property
-    def _serves_unchecked_calls(self) -> bool:
-        """Whether a finished run can do the work of calls that were sent in an outage (`running/unchecked.py`)."""
-        return False
-
-    def _gate_path(self, task_name: str, key: str) -> str:
-        """Return the path of the lock or semaphore for this key."""
-        raise NotImplementedError
-
-    @property
-    def _starts_a_second(self) -> float:
-        """How many runs of a key may start in a second; 0: any number, or a function decides (`_rate_of`)."""
-        return 0
-
-    def _rate_of(self, call: Call) -> float:
-        """Return how many runs the key of this call may start in a second; 0: any number."""
-        return 0
-
-    @property
-    def _starts_at_once(self) -> int:
-        """How many runs of a key may start at the same time after a pause."""
-        return 1
-
-    def _check_against(self, parameters: dict[str, inspect.Parameter]) -> None:
-        """Raise `ValueError` if `key` or `unique_on` name an argument that the task does not have."""
-        if any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values()):
-            return
-        unknown = sorted(names_in_key(self) - set(parameters))
-        if unknown:
-            raise ValueError(f"the task has no argument named {', '.join(unknown)}; its arguments are ({', '.join(parameters)})")
 
     def _faults(self) -> Iterable[str]:
         """Yield a message for each invalid value."""
@@ -241,105 +131,64 @@ class SingletonOptions(GuardOptions):
     #: With `debounce`: seconds after the first call at which the task runs, even if calls keep arriving.  None: no limit.
     max_wait: _Duration | None = None
 
-    @property
-    def _conflict(self) -> str:
-        return self.on_conflict
-
-    @property
-    def _when_limit_is_full(self) -> str:
-        """Always "wait": the task that holds a shared limit is not a duplicate, so it does not do this task's work."""
-        return "wait"
-
-    @property
-    def _waiting_at_limit_max(self) -> None:
-        return None
-
     @cached_property
-    def _reserves(self) -> bool:
-        """Whether the key is reserved at publish."""
-        return self.scope != "running"
+    def rules(self) -> Rules:
+        reserves = self.scope != "running"
+        locks = self.scope != "queued"
+        is_replaceable = self.on_duplicate == "replace"
+        is_over_at_start = self.until == "start"
+        drops_older_calls = is_replaceable or bool(self.debounce)
 
-    @property
-    def _locks(self) -> bool:
-        return self.scope != "queued"
+        # If the key is reserved at publish, one waiting task does the work of all that are published meanwhile.
+        has_one_waiter = self.max_waiting is None and reserves and not drops_older_calls
+        merges_waiting = has_one_waiter and self.on_conflict in ("wait", "join")
+        runs_each_call = not merges_waiting and not drops_older_calls
 
-    @property
-    def _waiting_max(self) -> int | None:
-        """1 if the key is reserved at publish: the waiting task does the work of all that are published meanwhile."""
-        if self.max_waiting is not None:
-            return self.max_waiting
-        if self._reserves and not self._drops_older_calls:
-            return 1
-        return None
+        parked_s = self.wait_timeout
+        if parked_s is None and drops_older_calls:
+            parked_s = REPLACED_POLL_INTERVAL_S
 
-    @property
-    def _parked_s(self) -> float | None:
-        if self.wait_timeout is None and self._drops_older_calls:
-            return REPLACED_POLL_INTERVAL_S
-        return self.wait_timeout
-
-    @property
-    def _keeps_order(self) -> bool:
-        if self._merges_waiting or self._drops_older_calls:
-            return False
-        return self._conflict == "wait" and self._locks
-
-    @property
-    def _calls_are_duplicates(self) -> bool:
-        return self._reserves or self.on_conflict in ("join", "skip")
-
-    @property
-    def _drops_older_calls(self) -> bool:
-        return self._is_replaceable or bool(self.debounce)
-
-    @cached_property
-    def _is_replaceable(self) -> bool:
-        """Whether a newer call takes the place of a queued task."""
-        return self.on_duplicate == "replace"
-
-    @cached_property
-    def _is_free_while_running(self) -> bool:
-        """Whether a task can be queued while another one with its key runs."""
-        if self.scope != "both":
-            return True
-        return self.rerun_if_dirty or self._is_replaceable
-
-    @property
-    def _sends_in_outage(self) -> bool:
-        """Whether a call is sent without a reservation if the cluster does not answer, or is full."""
         if self.on_unavailable is not None:
-            return self.on_unavailable[0] == "send"
-        return self.on_duplicate != "raise" and not self._drops_older_calls
+            sends_in_outage = self.on_unavailable[0] == "send"
+        else:
+            sends_in_outage = self.on_duplicate != "raise" and not drops_older_calls
 
-    @cached_property
-    def _serves_unchecked_calls(self) -> bool:
-        """Only the release of a lock that has covered the body shows that a run has finished."""
-        if self.scope != "both" or self._is_over_at_start:
-            return False
-        return not self._drops_older_calls
-
-    @property
-    def _is_over_at_start(self) -> bool:
-        return self.until == "start"
-
-    @property
-    def _cooldown_s(self) -> float:
-        return self.cooldown
-
-    def _gate_path(self, task_name: str, key: str) -> str:
-        return lock_path(task_name, key)
+        # Only the release of a lock that has covered the body shows that a run has finished.
+        release_shows_end = self.scope == "both" and not is_over_at_start
+        return Rules(
+            key_names=_key_names(self),
+            gate_path=lock_path,
+            locks=locks,
+            conflict=self.on_conflict,
+            waiting_max=1 if has_one_waiter else self.max_waiting,
+            # The task that holds a shared limit is not a duplicate, so it does not do this task's work.
+            when_limit_is_full="wait",
+            waiting_at_limit_max=None,
+            keeps_order=runs_each_call and self.on_conflict == "wait" and locks,
+            parked_s=parked_s,
+            fails_in_outage=_fails_in_outage(self),
+            reserves=reserves,
+            calls_are_duplicates=reserves or self.on_conflict in ("join", "skip"),
+            merges_waiting=merges_waiting,
+            is_replaceable=is_replaceable,
+            is_free_while_running=self.scope != "both" or self.rerun_if_dirty or is_replaceable,
+            is_over_at_start=is_over_at_start,
+            cooldown_s=self.cooldown,
+            sends_in_outage=sends_in_outage,
+            serves_unchecked_calls=release_shows_end and not drops_older_calls,
+        )
 
     def _faults(self) -> Iterable[str]:
         yield from _choice_errors("scope", self.scope, SCOPES)
         yield from _choice_errors("on_duplicate", self.on_duplicate, ON_DUPLICATE)
         yield from _choice_errors("on_conflict", self.on_conflict, ON_CONFLICT)
         yield from _choice_errors("until", self.until, UNTIL)
-        yield from GuardOptions._faults(self)
+        yield from super()._faults()
         yield from _duration_errors("queued_ttl", self.queued_ttl)
         if self.cooldown != 0:
             yield from _duration_errors("cooldown", self.cooldown, maximum=CLOSED_MS_MAX / 1000)
 
-        if self._is_replaceable:
+        if self.on_duplicate == "replace":
             always_waits = self.on_conflict == "wait" and self.max_waiting is None
             if self.scope == "running" or not always_waits:
                 yield 'on_duplicate="replace" needs scope="both" or "queued", on_conflict="wait" and no max_waiting'
@@ -387,49 +236,30 @@ class LimitedOptions(GuardOptions):
     #: How many runs may start at the same time after a pause.  With "5/s" and a burst of 10, up to 14 start within a second.
     burst: int = 1
 
-    @property
-    def _conflict(self) -> str:
-        return self.on_full
-
-    @property
-    def _locks(self) -> bool:
-        """False with `limits`, because the task's own permits are then treated as one of them."""
-        return self.limit is not None and not self.limits
-
-    @property
-    def _starts_a_second(self) -> float:
-        if callable(self.rate_limit):
-            return 0
-        return starts_a_second(self.rate_limit)
-
-    def _rate_of(self, call: Call) -> float:
-        if not callable(self.rate_limit):
-            return self._starts_a_second
-        args, kwargs = call
-        return returned_rate(self.rate_limit(*args, **kwargs))
-
-    @property
-    def _starts_at_once(self) -> int:
-        return self.burst
-
-    def _gate_path(self, task_name: str, key: str) -> str:
-        return permits_path(task_name, key)
-
-    def _limit_of(self, call: Call) -> int | None:
-        if self.limit is None:
-            return None
-        args, kwargs = call
-        if callable(self.limit):
-            limit = self.limit(*args, **kwargs)
-        else:
-            limit = self.limit
-        if not is_number(limit, PERMITS_MAX):
-            raise ValueError(f"limit must be a number from 1 to {PERMITS_MAX}, not {limit!r}")
-        return limit
+    @cached_property
+    def rules(self) -> Rules:
+        # With `limits`, the task's own permits are treated as one of them.
+        locks = self.limit is not None and not self.limits
+        can_be_full = locks or bool(self.limits)
+        return Rules(
+            key_names=_key_names(self),
+            gate_path=permits_path,
+            locks=locks,
+            conflict=self.on_full,
+            waiting_max=self.max_waiting,
+            when_limit_is_full=self.on_full,
+            waiting_at_limit_max=self.max_waiting,
+            keeps_order=self.on_full == "wait" and can_be_full,
+            parked_s=self.wait_timeout,
+            fails_in_outage=_fails_in_outage(self),
+            limit=self.limit,
+            rate_limit=self.rate_limit,
+            starts_at_once=self.burst,
+        )
 
     def _faults(self) -> Iterable[str]:
         yield from _choice_errors("on_full", self.on_full, ON_FULL)
-        yield from GuardOptions._faults(self)
+        yield from super()._faults()
 
         if self.limit is None and self.rate_limit is None:
             if not self.limits:
@@ -448,12 +278,33 @@ def names_in_key(options: GuardOptions) -> frozenset[str]:
     if isinstance(options.key, str):
         names = template_fields(options.key)
     else:
-        names = frozenset(options._key_names or ())
+        names = frozenset(options.rules.key_names or ())
 
     for limit in options.limits:
         if isinstance(limit.key, str):
             names |= template_fields(limit.key)
     return names
+
+
+def check_key_names(options: GuardOptions, parameters: dict[str, inspect.Parameter]) -> None:
+    """Raise `ValueError` if `key` or `unique_on` name an argument that the task does not have."""
+    if any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values()):
+        return
+    unknown = sorted(names_in_key(options) - set(parameters))
+    if unknown:
+        raise ValueError(f"the task has no argument named {', '.join(unknown)}; its arguments are ({', '.join(parameters)})")
+
+
+def _key_names(options: GuardOptions) -> tuple[str, ...] | None:
+    if options.unique_on is None:
+        return None
+    if isinstance(options.unique_on, str):
+        return (options.unique_on,)
+    return tuple(options.unique_on)
+
+
+def _fails_in_outage(options: GuardOptions) -> bool:
+    return options.on_unavailable is not None and options.on_unavailable[1] == "fail"
 
 
 def _duration_errors(name: str, value: Any, maximum: float = math.inf) -> Iterable[str]:
@@ -487,7 +338,7 @@ def _limits_errors(limits: Any) -> Iterable[str]:
     if not isinstance(limits, tuple) or not all(isinstance(each, Limit) for each in limits):
         advice = f" (for {limits} at a time, use @limited_task(app, limit={limits}))" if type(limits) is int else ""
         yield f'limits must be a list of Limit, such as [Limit("crm", limit=5)], not {limits!r}{advice}'
-    elif len({limit._root for limit in limits}) < len(limits):
+    elif len({root_of(limit) for limit in limits}) < len(limits):
         yield "limits has one name twice"
     elif len(limits) > LIMITS_MAX:
         yield f"a task can have at most {LIMITS_MAX} limits, not {len(limits)}"

@@ -71,7 +71,7 @@ def forwarding_of(wrapper: Any) -> Forwarding | None:
     function = code_of(wrapper)
     forwarding = None
     if is_of_wrapt(wrapper):
-        forwarding = _read_wrapt(wrapper._self_wrapper, wrapped)
+        forwarding = _read_wrapt(wrapper._self_wrapper, wrapped)  # noqa: SLF001 - an attribute of wrapt
     elif function is not None:
         may_be_wrapper = wrapped is not None or _may_be_bare_decorator(wrapper, function)
         if may_be_wrapper:

@@ -285,7 +285,7 @@ def _details_at_arrival(request: Any) -> Details:
         sent=sent if math.isfinite(sent) else 0,
         entry=str(headers.get(ENTRY_HEADER) or ""),
         acks_late=bool(task.acks_late),
-        locks=options is not None and ((options._locks and not options._is_over_at_start) or bool(options.limits)),
+        locks=options is not None and ((options.rules.locks and not options.rules.is_over_at_start) or bool(options.limits)),
         redelivered=is_redelivered(request),
         rate_limit="" if task.app.conf.worker_disable_rate_limits else str(task.rate_limit or ""),
         endless_debounce=0 if getattr(options, "max_wait", None) else getattr(options, "debounce", None) or 0,

@@ -85,7 +85,7 @@ def was_worker_cut_off(task: Task) -> bool:
     received_at = task.request.get(RECEIVED)
     if received_at is None:
         return False
-    return bool(task._coord_link.renewals().has_lapsed_since(received_at))
+    return bool(task.app.coord_link.renewals().has_lapsed_since(received_at))
 
 
 def may_have_lost_connection(task: Task) -> bool:
@@ -95,7 +95,7 @@ def may_have_lost_connection(task: Task) -> bool:
     `solo` neither sends nor reads them while a task runs, so one long task also endangers the short ones that were prefetched with
     it.
     """
-    link = task._coord_link
+    link = task.app.coord_link
     received_at = task.request.get(RECEIVED)
     if received_at is None or not link.settings.uses_rabbitmq:
         return False
@@ -138,7 +138,7 @@ def remembered_s(task: Task, message_id: str | None) -> float:
     """Return for how many seconds to remember that the running task's message has run, with this id."""
     if is_resent_id(message_id):
         return SENT_AGAIN_S
-    least_s: float = max(REMEMBERED_S, task.coord_options._cooldown_s)
+    least_s: float = max(REMEMBERED_S, task.coord_options.rules.cooldown_s)
     if not is_delivered_again(task):
         return least_s
     return max(least_s, held_s(task) + 2 * _visibility_timeout_s(task))
@@ -187,5 +187,5 @@ def message_id_to_run(task: Task, client: Client, message_id: str) -> str | None
 
 
 def _visibility_timeout_s(task: Task) -> float:
-    timeout_s: float = task._coord_link.settings.visibility_timeout_s
+    timeout_s: float = task.app.coord_link.settings.visibility_timeout_s
     return timeout_s

@@ -80,7 +80,7 @@ PARKED_HEADER = "coord_called"
 #: The id of the task whose result this task waits for (on_conflict="join").
 JOINED_HEADER = "coord_joined"
 
-#: Only in stored messages that release 0.4 has parked at a shared limit: the key of a second queue, in which it has a turn.
+#: Only in stored messages that release 0.4 has parked at a shared limit: a second waiting queue, in which it has a turn.
 LINE_HEADER = "coord_line"
 
 #: For a spare (`waiting/parking.py`): the id under which it is parked.
@@ -122,7 +122,7 @@ RECEIVED = "coord_received"
 OBSERVED = "coord_recorded"
 
 #: The place of the message in the order of arrival (`pool/arrival_order.py`).
-TICKET = "coord_ticket"
+ARRIVAL_NUMBER = "coord_ticket"
 
 #: Headers and fields that apply to one message only, and are not passed on to the next message of the same task.
 _PER_MESSAGE_HEADERS = frozenset(
@@ -147,7 +147,7 @@ _PER_MESSAGE_HEADERS = frozenset(
         DELIVERY,
         UNREPORTED_END,
         OBSERVED,
-        TICKET,
+        ARRIVAL_NUMBER,
         STAND_IN_HEADER,
         SPARE_HEADER,
     }
@@ -245,22 +245,22 @@ class ParkedHeader:
 
     #: The message's id (MESSAGE_ID_HEADER).  A message without one gets one when it first has to wait.
     message_id: str
-    #: The key of the queue in which the message waits in the cluster.
-    key: str
+    #: The queue in which the message waits in the cluster.
+    waiting_queue: str
     #: Whether the task has waited for `wait_timeout`, and so must not run.
     expired: bool = False
 
     def header(self) -> str:
         status = "expired" if self.expired else "ok"
-        return f"{self.message_id} {status} {self.key}"
+        return f"{self.message_id} {status} {self.waiting_queue}"
 
     @classmethod
     def from_headers(cls, headers: Any) -> ParkedHeader | None:
         text = _text_header(headers, PARKED_HEADER)
         if text.count(" ") < 2:
             return None
-        message_id, status, key = text.split(" ", 2)
-        return cls(message_id, key, expired=status == "expired")
+        message_id, status, waiting_queue = text.split(" ", 2)
+        return cls(message_id, waiting_queue, expired=status == "expired")
 
 
 def _text_header(headers: Any, name: str) -> str:
@@ -271,17 +271,17 @@ def _text_header(headers: Any, name: str) -> str:
     return value if isinstance(value, str) else ""
 
 
-def turn_keys(headers: Any) -> set[str]:
-    """Return the keys under which a message that was parked may have a turn."""
+def turn_queues(headers: Any) -> set[str]:
+    """Return the waiting queues in which a message that was parked may have a turn."""
     parked_header = ParkedHeader.from_headers(headers)
     if parked_header is None:
         return set()
 
-    keys = {parked_header.key}
-    second_key = headers.get(LINE_HEADER)
-    if isinstance(second_key, str):
-        keys.add(second_key)
-    return keys
+    queues = {parked_header.waiting_queue}
+    second = headers.get(LINE_HEADER)
+    if isinstance(second, str):
+        queues.add(second)
+    return queues
 
 
 def repeats_of(headers: Any) -> int:

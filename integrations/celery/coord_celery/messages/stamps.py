@@ -1,4 +1,4 @@
-"""Marks the signatures of a canvas as the steps of a run, and reads that from messages.
+"""Marks the signatures of a canvas as the steps of an execution, and reads that from messages.
 
 The marks are Celery's stamps, so retries inherit them.  `Signature.stamp` is not used: it misses the parts of `chunks`, and
 cannot leave out the tasks that follow a workflow.
@@ -16,8 +16,9 @@ from celery.utils.functional import maybe_list
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_core import Client, errors
 
-#: The stamp that names the workflow run of a task (`WorkflowRun.stamp`).  "": the task comes after a workflow, and belongs to none.
-RUN_STAMP = "coord_workflow"
+#: The stamp that names the workflow execution of a task (`WorkflowExecution.stamp`).  "": the task comes after a workflow, and
+#: belongs to none.
+WORKFLOW_STAMP = "coord_workflow"
 
 #: The *step id*, which the publisher adds to the message of each task in a workflow.  Copies of the message have the same one.
 STEP_STAMP = "coord_step"
@@ -39,10 +40,10 @@ CHORD_UNLOCK = "celery.chord_unlock"
 
 
 @dataclass(frozen=True, slots=True)
-class WorkflowRun:
+class WorkflowExecution:
     """One call of a workflow that has got the lock."""
 
-    #: A random id, so that a workflow whose message is delivered twice has two distinct runs.
+    #: A random id, so that a workflow whose message is delivered twice has two distinct executions.
     id: str
     #: The number of the detached session that has the lock, and the fencing token.
     session: int
@@ -55,13 +56,13 @@ class WorkflowRun:
         return f"{self.id} {self.session} {self.token} {self.hold_s} {self.path}"
 
     @classmethod
-    def parse(cls, stamp: Any) -> WorkflowRun:
+    def parse(cls, stamp: Any) -> WorkflowExecution:
         """Raises `ValueError` if the stamp is damaged."""
         id, session, token, hold_s, path = str(stamp).split(" ", 4)
         return cls(id, int(session), int(token), float(hold_s), path)
 
     def check(self, client: Client) -> None:
-        """Raise `LockLost` if the run has lost its lock, or an operator is taking it away; `CoordUnavailable` without an answer."""
+        """Raise `LockLost` if the execution has lost its lock, or is losing it to an operator; `CoordUnavailable` in an outage."""
         try:
             client.lock(self.path).check(self.token)
         except errors.LockLost as error:
@@ -70,7 +71,7 @@ class WorkflowRun:
             raise CoordUnavailable(self.path, None, str(error)) from error
 
 
-def stamp_in(fields: Mapping[str, Any], name: str = RUN_STAMP) -> Any:
+def stamp_in(fields: Mapping[str, Any], name: str = WORKFLOW_STAMP) -> Any:
     """Return a stamp of a message; None if it has none.  `fields`: its headers, or the fields of its request."""
     stamps = fields.get("stamps")
     if not isinstance(stamps, dict):
@@ -95,10 +96,10 @@ def call_in(fields: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def stamp_of_call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> str | None:
-    """Return the stamp of the run that a call is a step of; None or "" if there is none."""
+    """Return the stamp of the execution that a call is a step of; None or "" if there is none."""
     wraps_signature = name == CHORD_UNLOCK or name in _MAP_TASKS
-    if RUN_STAMP in options or not wraps_signature:
-        return options.get(RUN_STAMP)
+    if WORKFLOW_STAMP in options or not wraps_signature:
+        return options.get(WORKFLOW_STAMP)
 
     args = args or ()
     kwargs = kwargs or {}
@@ -108,7 +109,7 @@ def stamp_of_call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any])
         wrapped = kwargs.get("task")
 
     for task in tasks_of(wrapped):
-        stamp: str | None = task["options"].get(RUN_STAMP)
+        stamp: str | None = task["options"].get(WORKFLOW_STAMP)
         if stamp:
             return stamp
     return None
@@ -122,27 +123,27 @@ def with_stamps(options: Mapping[str, Any], stamps: Mapping[str, str]) -> dict[s
 
 
 def mark(signatures: Any, stamp: str, call: str | None = None) -> list[dict[str, Any]]:
-    """Give the stamps of a run and its call to all tasks in and after these signatures that have none.  Return their options."""
-    stamps = {RUN_STAMP: stamp}
+    """Give the stamps of an execution and its call to all unstamped tasks in and after these signatures.  Return their options."""
+    stamps = {WORKFLOW_STAMP: stamp}
     if call:
         stamps[CALL_STAMP] = call
 
-    marked = [task["options"] for task in tasks_of(signatures) if RUN_STAMP not in task["options"]]
+    marked = [task["options"] for task in tasks_of(signatures) if WORKFLOW_STAMP not in task["options"]]
     for options in marked:
         if stamp:
             options.update(with_stamps(options, stamps))
         else:
-            options[RUN_STAMP] = ""
+            options[WORKFLOW_STAMP] = ""
     return marked
 
 
 def unmark(marked: list[dict[str, Any]]) -> None:
     """Undo `mark`."""
     for options in marked:
-        options.pop(RUN_STAMP, None)
+        options.pop(WORKFLOW_STAMP, None)
         options.pop(CALL_STAMP, None)
         names = options.pop("stamped_headers", ())
-        other_names = [name for name in names if name not in (RUN_STAMP, CALL_STAMP)]
+        other_names = [name for name in names if name not in (WORKFLOW_STAMP, CALL_STAMP)]
         if other_names:
             options["stamped_headers"] = other_names
 

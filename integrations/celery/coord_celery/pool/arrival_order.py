@@ -4,8 +4,8 @@ The pool starts tasks in that order, but its processes then race to the cluster.
 pool process waits until each earlier one has another key, has got its lock, or is parked.  The main process cannot do this alone,
 because it does not know the keys.
 
-All share a ring of 64-bit words.  The word of a ticket has its number, and a hash of its key or `_FINISHED`.  Only order depends on
-the ring: every wait has a bound, and the lock keeps runs apart.
+All share a ring of 64-bit words.  The word of a message has its number, and a hash of its key or `_FINISHED`.  Only order depends
+on the ring: every wait has a bound, and the lock keeps runs apart.
 """
 
 import itertools
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
-from coord_celery.messages.headers import PARKED_HEADER, TICKET
+from coord_celery.messages.headers import ARRIVAL_NUMBER, PARKED_HEADER
 from coord_celery.pool.shared_state import STATE_VARIABLE
 
 #: Timeouts for waiting for an earlier task, in seconds.  `ARRIVAL_S` limits the wait until that task writes its key, in case Celery
@@ -52,17 +52,17 @@ class ArrivalOrder:
                 file.truncate(length)
                 memory = mmap.mmap(file.fileno(), length)
         self._words = memoryview(memory).cast("q")
-        self._tickets = itertools.count(1)
+        self._numbers = itertools.count(1)
 
-    def new_ticket(self) -> int:
-        return next(self._tickets)
+    def next_number(self) -> int:
+        return next(self._numbers)
 
-    def wait(self, ticket: int, *keys: str) -> None:
-        """Return when no earlier ticket can request the lock of one of these keys any more."""
+    def wait(self, number: int, *keys: str) -> None:
+        """Return when no earlier message can request the lock of one of these keys any more."""
         own = _hash_of(keys)
         started_s = time.monotonic()
-        self._write_ring_entry(ticket, own)
-        for earlier in range(max(self._words[_FINISHED_UP_TO], ticket - _SIZE) + 1, ticket):
+        self._write_ring_entry(number, own)
+        for earlier in range(max(self._words[_FINISHED_UP_TO], number - _SIZE) + 1, number):
             while _may_conflict(own, found := self._read_ring_entry(earlier)):
                 timeout_s = ARRIVAL_S if found is None else RESPONSE_TIMEOUT_S
                 if time.monotonic() > started_s + timeout_s:
@@ -70,9 +70,9 @@ class ArrivalOrder:
                     break
                 time.sleep(_POLL_S)
 
-    def finish(self, ticket: int) -> None:
-        """Let later tickets proceed."""
-        self._write_ring_entry(ticket, _FINISHED)
+    def finish(self, number: int) -> None:
+        """Let later messages proceed."""
+        self._write_ring_entry(number, _FINISHED)
         last = self._words[_FINISHED_UP_TO]
         while self._read_ring_entry(last + 1) == _FINISHED:
             last += 1
@@ -80,18 +80,18 @@ class ArrivalOrder:
         # number.
         self._words[_FINISHED_UP_TO] = last
 
-    def _read_ring_entry(self, ticket: int) -> int | None:
-        """Return the hash of a ticket's key, or `_FINISHED`; None if its task has not started."""
-        found, value = divmod(self._words[ticket % _SIZE], 1 << _HASH_BITS)
-        if found < ticket:
+    def _read_ring_entry(self, number: int) -> int | None:
+        """Return the hash of a message's key, or `_FINISHED`; None if its task has not started."""
+        found, value = divmod(self._words[number % _SIZE], 1 << _HASH_BITS)
+        if found < number:
             return None
-        if found > ticket:  # a later ticket has reused the word
+        if found > number:  # a later message has reused the word
             return _FINISHED
         return value
 
-    def _write_ring_entry(self, ticket: int, value: int) -> None:
-        if self._words[ticket % _SIZE] >> _HASH_BITS <= ticket:
-            self._words[ticket % _SIZE] = ticket << _HASH_BITS | value
+    def _write_ring_entry(self, number: int, value: int) -> None:
+        if self._words[number % _SIZE] >> _HASH_BITS <= number:
+            self._words[number % _SIZE] = number << _HASH_BITS | value
 
 
 def _hash_of(keys: Sequence[str]) -> int:
@@ -106,30 +106,30 @@ def _may_conflict(own: int, earlier: int | None) -> bool:
     return own == _ANY_KEY or earlier in (None, own, _ANY_KEY)
 
 
-def give_ticket(request: Any) -> None:
+def give_number(request: Any) -> None:
     """Main process: number a message that goes straight to the pool.  One that has waited has its place in the cluster."""
     fields = request.request_dict
     task = request.task
     order = ArrivalOrder.of_worker
     shares_lock = any(limit.limit == 1 for limit in task.coord_options.limits)
-    has_order = task.coord_options._keeps_order or shares_lock
+    has_order = task.coord_options.rules.keeps_order or shares_lock
     is_held_back = request.eta or task.rate_limit
     is_in_order = has_order and not is_held_back and PARKED_HEADER not in fields
-    fields[TICKET] = order.new_ticket() if order is not None and is_in_order else None
+    fields[ARRIVAL_NUMBER] = order.next_number() if order is not None and is_in_order else None
 
 
 def wait_for_earlier(request: Any, locks: Sequence[str]) -> None:
     """Pool: wait until this request may request the locks at these paths.  Call `finish` when the cluster has responded."""
-    ticket = request.get(TICKET)
-    if ticket and (order := _get_arrival_order()) is not None:
-        order.wait(ticket, *locks)
+    number = request.get(ARRIVAL_NUMBER)
+    if number and (order := _get_arrival_order()) is not None:
+        order.wait(number, *locks)
 
 
 def finish(request: Any) -> None:
     """Let later messages proceed.  `request`: Celery's context of a task, or its dictionary in the main process."""
-    ticket = request.get(TICKET)
-    if ticket and (order := _get_arrival_order()) is not None:
-        order.finish(ticket)
+    number = request.get(ARRIVAL_NUMBER)
+    if number and (order := _get_arrival_order()) is not None:
+        order.finish(number)
 
 
 def _get_arrival_order() -> ArrivalOrder | None:

@@ -8,7 +8,8 @@ Rules
 - Every field is an aligned 64-bit integer, read and written in one piece.
 - A field has one writer at a time.  The main process writes the header and frees slots; a child writes the slot that it has
   claimed.  The exception is `KILL_CAUSE`: any process that kills the child may write it, and each of their causes is true.
-- A child writes to its slot *before* it acts: its attachment before its first acquire, its fence before each acquire.  So if the
+- A child writes to its slot *before* it acts: its attachment before its first acquire, its loss policy before each acquire.  So if
+  the
   child dies, the main process knows what may have been granted to it.
 - Fields that belong together are read again until two readings agree.
 
@@ -79,7 +80,7 @@ class _Slot(IntEnum):
     SESSION = 2
     #: The id of the child's attachment (its own connection to the worker's session); 0 if the child has never acquired a lock.
     ATTACHMENT = 3
-    FENCE = 4
+    LOSS_POLICY = 4
     #: When to stop the child even if the lease is valid, because it also relies on a workflow's session (`workflows/holding.py`).
     #: 0: never.
     DEADLINE_NS = 5
@@ -87,14 +88,14 @@ class _Slot(IntEnum):
     RUN_NUMBER = 6
     #: The `StopCause` for which coord has killed the child.
     KILL_CAUSE = 7
-    #: The oldest session that has permits of a run with the fence `RETAKE` (`worker/lost_sessions.py`).  0: none.
+    #: The oldest session that has permits of a run with the loss policy `RETAKE` (`worker/lost_sessions.py`).  0: none.
     PERMITS_SESSION = 8
     #: The `Progress` of the child's message.
     PROGRESS = 9
     LENGTH = 10
 
 
-class LeaseFence(IntEnum):
+class LossPolicy(IntEnum):
     """What to do with a child that still holds a lock when the lease is about to end.  Stronger actions have greater values."""
 
     NONE = 0
@@ -107,7 +108,7 @@ class LeaseFence(IntEnum):
 
     @property
     def stops_at_lease_end(self) -> bool:
-        return self >= LeaseFence.RAISE
+        return self >= LossPolicy.RAISE
 
 
 class StopCause(IntEnum):
@@ -149,7 +150,7 @@ class WorkerLease:
     margin_ns: int
 
     @property
-    def fence_at_ns(self) -> int:
+    def stop_at_ns(self) -> int:
         return self.end_ns - self.margin_ns
 
 
@@ -231,7 +232,7 @@ class SharedState:
 
     def has_lost_lease(self) -> bool:
         """Whether children that hold or request locks are stopped at the moment."""
-        return self.lease().fence_at_ns <= boottime_ns()
+        return self.lease().stop_at_ns <= boottime_ns()
 
     def publish_lease(self, session: int, end_ns: int) -> None:
         """Main process: write that the lease of `session` ends at `end_ns`."""
@@ -321,8 +322,8 @@ class Slot:
         return self._words[_Slot.ATTACHMENT]
 
     @property
-    def fence(self) -> LeaseFence:
-        return LeaseFence(self._words[_Slot.FENCE])
+    def loss_policy(self) -> LossPolicy:
+        return LossPolicy(self._words[_Slot.LOSS_POLICY])
 
     @property
     def run_number(self) -> int:
@@ -342,7 +343,7 @@ class Slot:
 
     def occupy(self, pid: int) -> None:
         """Child: claim the slot.  The pid is written last, because it marks the slot as claimed."""
-        for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE, _Slot.DEADLINE_NS, _Slot.KILL_CAUSE, _Slot.PROGRESS):
+        for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.LOSS_POLICY, _Slot.DEADLINE_NS, _Slot.KILL_CAUSE, _Slot.PROGRESS):
             self._words[field] = 0
         self._words[_Slot.STARTED] = process_started(pid)
         self._words[_Slot.PID] = pid
@@ -353,12 +354,12 @@ class Slot:
         self._words[_Slot.SESSION] = session
         self._words[_Slot.ATTACHMENT] = attachment
 
-    def set_fence(self, fence: LeaseFence) -> None:
-        """Child: set the fence before requesting a lock, and NONE when it holds no lock."""
-        self._words[_Slot.FENCE] = fence
+    def set_loss_policy(self, loss_policy: LossPolicy) -> None:
+        """Child: set the loss policy before requesting a lock, and NONE when it holds no lock."""
+        self._words[_Slot.LOSS_POLICY] = loss_policy
 
     def set_deadline(self, deadline_ns: int) -> None:
-        """Child: set when its fence applies at the latest; 0 for no such time."""
+        """Child: set when its loss policy applies at the latest; 0 for no such time."""
         self._words[_Slot.DEADLINE_NS] = deadline_ns
 
     def set_run_number(self, number: int) -> None:
@@ -366,7 +367,7 @@ class Slot:
         self._words[_Slot.RUN_NUMBER] = number
 
     def set_permits_session(self, session: int) -> None:
-        """Child: set it before the body of a run with the fence `RETAKE`, and 0 when no such run is left."""
+        """Child: set it before the body of a run with the loss policy `RETAKE`, and 0 when no such run is left."""
         self._words[_Slot.PERMITS_SESSION] = session
 
     def set_progress(self, progress: Progress) -> None:
@@ -380,20 +381,20 @@ class Slot:
 
     def free(self) -> None:
         """Main process: free the slot, when the child is dead and its locks are released."""
-        self._words[_Slot.FENCE] = 0
+        self._words[_Slot.LOSS_POLICY] = 0
         self._words[_Slot.RUN_NUMBER] = 0
         self._words[_Slot.PERMITS_SESSION] = 0
         self._words[_Slot.PID] = 0
 
-    def fence_at_ns(self, lease: WorkerLease) -> int:
+    def stop_at_ns(self, lease: WorkerLease) -> int:
         """Return when to stop this child; 0 (at once) if its session is not the current one."""
-        at_ns = lease.fence_at_ns if self.session == lease.session else 0
+        at_ns = lease.stop_at_ns if self.session == lease.session else 0
         return min(at_ns, self._words[_Slot.DEADLINE_NS] or at_ns)
 
-    def cause_of_fence(self, lease: WorkerLease) -> StopCause:
-        """Return what sets the time `fence_at_ns`."""
+    def cause_of_stop(self, lease: WorkerLease) -> StopCause:
+        """Return what sets the time `stop_at_ns`."""
         if self.session != lease.session:
             return StopCause.SESSION_ENDED
-        if self.fence_at_ns(lease) < lease.fence_at_ns:
+        if self.stop_at_ns(lease) < lease.stop_at_ns:
             return StopCause.WORKFLOW_NOT_RENEWED
         return StopCause.SESSION_NOT_RENEWED

@@ -21,7 +21,7 @@ from celery import Task
 
 from coord_celery.adapter.frames import can_be_interrupted, is_cleanup, is_in_body
 from coord_celery.errors import LockLost
-from coord_celery.pool.shared_state import LeaseFence, StopCause
+from coord_celery.pool.shared_state import LossPolicy, StopCause
 from coord_core.system.greenlets import RLock, current_greenlet, patched_by
 
 #: The ids of `sys.monitoring`, starting with those that Python does not set aside for debuggers, coverage and profilers.
@@ -51,11 +51,11 @@ class Stopped(BaseException):
 class Stoppable:
     """A run, or a step of a workflow, from its request for a lock to the release."""
 
-    def __init__(self, task: Task, task_id: str, key: str, fence: LeaseFence, *, needs_session: bool = True) -> None:
+    def __init__(self, task: Task, task_id: str, key: str, loss_policy: LossPolicy, *, needs_session: bool = True) -> None:
         self.task = task
         self.task_id = task_id
         self.key = key
-        self.fence = fence
+        self.loss_policy = loss_policy
         #: Whether it is stopped when the lease of the worker's session ends.
         self.needs_session = needs_session
         #: When it is stopped in any case, on the clock `boottime_ns`.  0: never.
@@ -63,15 +63,15 @@ class Stoppable:
         #: Why it is stopped; NONE until then.
         self.cause = StopCause.NONE
         self._reason = ""
-        self._was_raised = False
+        self.was_raised = False
         self._is_closed = False
-        self._greenlet: Any = None
+        self.greenlet: Any = None
 
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Let the task's code be stopped in this context."""
         if patched_by():
-            self._greenlet = current_greenlet()
+            self.greenlet = current_greenlet()
         token = _entered.set((*_entered.get(), self))
         try:
             yield
@@ -102,17 +102,17 @@ class Stoppable:
 
     def interrupt_wait(self) -> None:
         """In the hub: raise the exception in the task's greenlet if that waits in its own code, and has not got it yet."""
-        greenlet = self._greenlet
+        greenlet = self.greenlet
         if greenlet is None or not self.is_stopping:
             return
-        if any(each._was_raised and each._greenlet is greenlet for each in _stopping.copy()):  # a step can have two
+        if any(each.was_raised and each.greenlet is greenlet for each in _stopping.copy()):  # a step can have two
             return
         if is_in_body(greenlet.gr_frame, self.task):
-            greenlet.throw(self._take_exception())
+            greenlet.throw(self.take_exception())
 
-    def _take_exception(self) -> BaseException:
-        self._was_raised = True
-        if self.fence is not LeaseFence.RAISE:
+    def take_exception(self) -> BaseException:
+        self.was_raised = True
+        if self.loss_policy is not LossPolicy.RAISE:
             return Stopped(self.cause, self._reason)
         self.close()  # the task may catch `LockLost`, and go on
         reason = "an operator has broken it" if self.cause is StopCause.LOCK_TAKEN else "the lease is about to end"
@@ -131,10 +131,10 @@ def raise_if_stopped(*, has_failed: bool) -> None:
     Such a failure is likely to have the same cause as the stop, like that of `self.coord.check()`.
     """
     for stoppable in _entered.get():
-        if stoppable.fence is LeaseFence.RAISE or not stoppable.is_stopping:
+        if stoppable.loss_policy is LossPolicy.RAISE or not stoppable.is_stopping:
             continue
-        if has_failed or stoppable._was_raised:
-            raise stoppable._take_exception()
+        if has_failed or stoppable.was_raised:
+            raise stoppable.take_exception()
 
 
 def _monitor() -> None:
@@ -154,14 +154,14 @@ def _monitor() -> None:
 
 def _on_call(code: CodeType, offset: int, function: object, argument: object) -> None:
     for stoppable in _entered.get():
-        if stoppable.cause and _is_safe(stoppable, sys._getframe(1)) and not is_cleanup(function):
-            raise stoppable._take_exception()
+        if stoppable.cause and _is_safe(stoppable, sys._getframe(1)) and not is_cleanup(function):  # noqa: SLF001
+            raise stoppable.take_exception()
 
 
 def _on_jump(code: CodeType, offset: int, destination: int) -> None:
     for stoppable in _entered.get():
-        if stoppable.cause and destination <= offset and _is_safe(stoppable, sys._getframe(1)):
-            raise stoppable._take_exception()
+        if stoppable.cause and destination <= offset and _is_safe(stoppable, sys._getframe(1)):  # noqa: SLF001
+            raise stoppable.take_exception()
 
 
 def _is_safe(stoppable: Stoppable, frame: FrameType) -> bool:

@@ -27,7 +27,7 @@ from typing import NoReturn
 
 from coord_celery.pool import programs
 from coord_celery.pool.processes import ProcessId
-from coord_celery.pool.shared_state import LeaseFence, SharedState, Slot, StopCause, boottime_ns, process_started
+from coord_celery.pool.shared_state import LossPolicy, SharedState, Slot, StopCause, boottime_ns, process_started
 from coord_core.system import pidfds
 
 #: The signal that raises LockLost in tasks with on_lost="raise".  Celery uses SIGUSR1 in children (soft time limits), not this one.
@@ -41,22 +41,22 @@ _PROGRAMS_POLL_S = 0.1
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 #: The signal that a pool process gets when its lock is lost, by the `on_lost` policy of its task.
-SIGNALS = {LeaseFence.ABORT: signal.SIGKILL, LeaseFence.RAISE: LOST_SIGNAL}
+SIGNALS = {LossPolicy.ABORT: signal.SIGKILL, LossPolicy.RAISE: LOST_SIGNAL}
 
 
 def enforce(shared_state: SharedState, now_ns: int) -> list[Slot]:
     """Signal every child whose lease is about to end; return the children that still existed."""
     stopped = []
     for slot in shared_state.occupied():
-        fence = slot.fence
-        if not fence.stops_at_lease_end:
+        loss_policy = slot.loss_policy
+        if not loss_policy.stops_at_lease_end:
             continue
-        # Read the lease after the slot's fence.  Otherwise a child that has just locked under a new session could be stopped for
-        # the old lease.
+        # Read the lease after the slot's loss policy.  Otherwise a child that has just locked under a new session could be stopped
+        # for the old lease.
         lease = shared_state.lease()
-        if now_ns < slot.fence_at_ns(lease):
+        if now_ns < slot.stop_at_ns(lease):
             continue
-        if _stop(slot, fence, slot.cause_of_fence(lease)):
+        if _stop(slot, loss_policy, slot.cause_of_stop(lease)):
             stopped.append(slot)
     return stopped
 
@@ -64,18 +64,18 @@ def enforce(shared_state: SharedState, now_ns: int) -> list[Slot]:
 def stop_holders_of_permits(shared_state: SharedState, session: int) -> None:
     """Kill the children that would outlast the lease of a session, because it has ended before its lease."""
     for slot in shared_state.occupied():
-        if slot.fence is LeaseFence.RETAKE and slot.session == session:
-            _stop(slot, LeaseFence.ABORT, StopCause.SESSION_ENDED)
+        if slot.loss_policy is LossPolicy.RETAKE and slot.session == session:
+            _stop(slot, LossPolicy.ABORT, StopCause.SESSION_ENDED)
 
 
-def _stop(slot: Slot, fence: LeaseFence, cause: StopCause) -> bool:
-    """Send the fence's signal to the slot's process; return False if it no longer exists.
+def _stop(slot: Slot, loss_policy: LossPolicy, cause: StopCause) -> bool:
+    """Send the loss policy's signal to the slot's process; return False if it no longer exists.
 
     The cause of a kill is written first, because the worker reads it as soon as the process is dead.
     """
-    if fence is LeaseFence.ABORT and _is_alive(slot):
+    if loss_policy is LossPolicy.ABORT and _is_alive(slot):
         slot.set_kill_cause(cause)
-    return send(slot, SIGNALS[fence])
+    return send(slot, SIGNALS[loss_policy])
 
 
 def _is_alive(slot: Slot) -> bool:
@@ -86,12 +86,12 @@ def _is_alive(slot: Slot) -> bool:
         return is_running(slot)
 
 
-def next_fence_ns(shared_state: SharedState, now_ns: int, longest_ns: int) -> int:
+def next_stop_ns(shared_state: SharedState, now_ns: int, longest_ns: int) -> int:
     """Return how long the caller may wait before it must call `enforce` again, at most `longest_ns`.
 
     After the deadline the full wait is correct: a child that gets a lock then checks the lease before it does anything.
     """
-    left_ns = shared_state.lease().fence_at_ns - now_ns
+    left_ns = shared_state.lease().stop_at_ns - now_ns
     return min(longest_ns, left_ns) if left_ns > 0 else longest_ns
 
 
@@ -160,7 +160,7 @@ def _watch_leases(shared_state: SharedState, parent: int, pidfd: int | None) -> 
         poll.register(pidfd, select.POLLIN)
     while os.getppid() == parent:
         enforce(shared_state, boottime_ns())
-        wait_ns = next_fence_ns(shared_state, boottime_ns(), POLL_INTERVAL_NS)
+        wait_ns = next_stop_ns(shared_state, boottime_ns(), POLL_INTERVAL_NS)
         if poll.poll(wait_ns / 1e6):
             break
     _clean_up(shared_state)
@@ -181,7 +181,7 @@ def _marks_of_stopped_children(shared_state: SharedState) -> set[programs.RunMar
     marks = set()
     for slot in shared_state.occupied():
         mark = programs.mark_of(slot)
-        if mark is None or boottime_ns() < slot.fence_at_ns(shared_state.lease()):
+        if mark is None or boottime_ns() < slot.stop_at_ns(shared_state.lease()):
             continue
         # Read the mark again: the child may have finished this run just before it ended.
         if mark.pool_process.has_ended() and programs.mark_of(slot) == mark:
@@ -191,7 +191,7 @@ def _marks_of_stopped_children(shared_state: SharedState) -> set[programs.RunMar
 
 def _clean_up(shared_state: SharedState) -> None:
     for slot in shared_state.occupied():
-        if slot.fence or slot.run_number:
+        if slot.loss_policy or slot.run_number:
             send(slot, signal.SIGKILL)
     with suppress(OSError):
         programs.kill(programs.marks_of(shared_state.occupied()))

@@ -76,13 +76,13 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
                 continue  # the session expired while the process was suspended; retry with a new one
             if result is not None:  # an earlier attempt has sent a message
                 return result
-            if task.singleton._sends_in_outage:
+            if task.singleton.rules.sends_in_outage:
                 return send(task_id=uuid(), headers=headers)
             raise not_sent(task.name, key, error) from error
         except errors.LimitExceeded as error:
             if result is not None:
                 return result
-            if not task.singleton._sends_in_outage:
+            if not task.singleton.rules.sends_in_outage:
                 raise no_room(task.name, error) from error
             _throttled_log.warning("%s is sent at once, and not debounced: %s", task.name, error)
             return send(task_id=uuid(), headers=headers)
@@ -132,7 +132,7 @@ def _countdown(task: Singleton, window: Window, now: float) -> float:
 
 def find_windows(task: Singleton, key: str) -> tuple[str, int, Windows]:
     """Return the path, the version and the windows of a key.  If another project uses the path, this project gets its own."""
-    link = task._coord_link
+    link = task.app.coord_link
     path = windows_path(task.name, key)
     version, stored = windows.read(link, path)
     if link.settings.project.is_other(Project.parse(stored.project)):
@@ -143,7 +143,7 @@ def find_windows(task: Singleton, key: str) -> tuple[str, int, Windows]:
 
 def _join_window(task: Singleton, key: str) -> tuple[str, int, Windows]:
     """Return the path, the call's ticket and the windows.  The call belongs to the last one."""
-    link = task._coord_link
+    link = task.app.coord_link
     while True:
         path, version, stored = find_windows(task, key)
         if _accepts_calls(task, stored):
@@ -177,7 +177,7 @@ def _accepts_calls(task: Singleton, stored: Windows) -> bool:
     # window.
     if window.due <= now and has_ended(task, window.task_id):
         return False
-    return not is_revoked(task._coord_link.client(), window.task_id)
+    return not is_revoked(task.app.coord_link.client(), window.task_id)
 
 
 def _is_sealed(task: Singleton, stored: Windows, window: Window, now: float) -> bool:
@@ -204,7 +204,7 @@ def _confirm_sent(task: Singleton, path: str, stored: Windows, sent: Window) -> 
         until = max(current.until, sent.due + task.singleton.queued_ttl)
         return replace(current.changed(window), until=until)
 
-    updated = windows.update(task._coord_link, path, record_ticket, known=(sent.ticket, stored))
+    updated = windows.update(task.app.coord_link, path, record_ticket, known=(sent.ticket, stored))
     if updated.find(sent.task_id) is not None:
         return True
 

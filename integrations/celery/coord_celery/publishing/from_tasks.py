@@ -5,15 +5,16 @@ import logging
 
 from celery import Task
 
+from coord_celery.definition.limit import root_of
 from coord_celery.messages.headers import FOLLOWS_HEADER
-from coord_celery.running.run_state import Run
+from coord_celery.running.runner import own_run
 
 logger = logging.getLogger("coord.celery")
 
 
 def headers_from_caller(caller: Task | None, task: Task) -> dict[str, str]:
     """Return the headers for the task.  Logs a warning once if the caller's body publishes it while it holds one of its limits."""
-    run: Run | None = getattr(caller, "_own_run", None)
+    run = own_run(caller) if caller else None
     if run is None:
         return {}
     if not run.held or not run.options.limits:
@@ -22,8 +23,8 @@ def headers_from_caller(caller: Task | None, task: Task) -> dict[str, str]:
         return {FOLLOWS_HEADER: run.task_id}
 
     if run.task.name != task.name:
-        held = {limit._root for limit in run.options.limits if limit.limit is not None}
-        for root in held.intersection(limit._root for limit in task.coord_options.limits):
+        held = {root_of(limit) for limit in run.options.limits if limit.limit is not None}
+        for root in held.intersection(root_of(limit) for limit in task.coord_options.limits):
             _warn_of_possible_deadlock(run.task.name, task.name, root)
     return {}
 

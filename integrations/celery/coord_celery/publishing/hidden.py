@@ -34,9 +34,9 @@ def register_hidden_arguments(task: Any, args: Any, kwargs: Any, options: Mappin
 
     if may_wait:
         with suppress(errors.CoordError):  # after an error, the background thread tries again
-            _store(task._coord_link, names)
+            _store(task.app.coord_link, names)
             return
-    cleanup.put("the names of hidden arguments", partial(_store, task._coord_link, names))
+    cleanup.put("the names of hidden arguments", partial(_store, task.app.coord_link, names))
 
 
 def _new_hidden_names(task: Any, args: Any, kwargs: Any, options: Mapping[str, Any], known: set[str]) -> list[str]:
@@ -48,7 +48,7 @@ def _new_hidden_names(task: Any, args: Any, kwargs: Any, options: Mapping[str, A
     shown = f"{shown_args} {shown_kwargs}"
 
     names = []
-    sources = task._coord_parameters(is_passed_on=False).places(args, kwargs).whole
+    sources = task.coord_internals.parameters(is_passed_on=False).places(args, kwargs).whole
     for name, source in sources.items():
         if name in known or isinstance(source, Default):
             continue

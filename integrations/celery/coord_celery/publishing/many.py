@@ -92,7 +92,7 @@ def _publish_batch(task: Any, calls: list[_Call], results: list[Any], *, shares_
     """Publish the calls, and add to `results`.  To keep the order, prepared calls go before a call that is published alone."""
     prepared: list[PreparedCall] = []
     for args, kwargs, options in calls:
-        if shares_commits and should_reserve(task, task._coord_link, options):
+        if shares_commits and should_reserve(task, task.app.coord_link, options):
             options = {**options, PREPARE_OPTION: True}
         else:
             _reserve_and_send_all(prepared, results)
@@ -121,7 +121,7 @@ def _reserve_and_send_all(prepared: list[PreparedCall], results: list[Any]) -> N
     results_before = len(results)
     token = is_in_apply_async.set(True)
     try:
-        link = prepared[0].task._coord_link
+        link = prepared[0].task.app.coord_link
         with limited_wait(link):
             _reserve_keys(prepared)
         for call in prepared:
@@ -149,11 +149,11 @@ def _reserve_keys(prepared: list[PreparedCall]) -> None:
         if not call.can_serve or path in first_calls:
             continue
         first_calls[path] = call
-        if not task.singleton._is_free_while_running:
+        if not task.singleton.rules.is_free_while_running:
             blocking_locks[path] = lock
 
     try:
-        client = task._coord_link.client()
+        client = task.app.coord_link.client()
     except errors.CoordError:
         return  # each call then tries to reserve its key separately, and applies `on_unavailable`
 
@@ -198,10 +198,10 @@ def _cancel_reservations(unsent: list[PreparedCall], error: BaseException) -> No
 
     name = f"of {len(message_ids)} calls of {task.name}"
     if isinstance(error, CoordUnavailable):  # Clean up in the background, so that the caller does not wait for a second timeout.
-        cleanup.put(f"reservations {name}", lambda: _delete_reservations(task._coord_link, message_ids))
+        cleanup.put(f"reservations {name}", lambda: _delete_reservations(task.app.coord_link, message_ids))
     else:
-        with limited_wait(task._coord_link):
-            now_or_later(name, lambda: _delete_reservations(task._coord_link, message_ids))
+        with limited_wait(task.app.coord_link):
+            now_or_later(name, lambda: _delete_reservations(task.app.coord_link, message_ids))
 
 
 def _delete_reservations(link: AppLink, message_ids: dict[str, str]) -> None:

@@ -79,6 +79,7 @@ from coord_celery.reservations.reservation import (
 )
 from coord_celery.running import ending
 from coord_celery.running.results import is_readable
+from coord_celery.running.runner import own_run
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import Client, errors
 from coord_core.protocol.base import Moment
@@ -183,8 +184,8 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
         options["headers"] = {**headers, **headers_from_caller(app.current_worker_task, task)}
 
     is_singleton = hasattr(task, "singleton")
-    asks_cluster = is_singleton and should_reserve(task, task._coord_link, options)
-    with limited_wait(task._coord_link) if asks_cluster else nullcontext():
+    asks_cluster = is_singleton and should_reserve(task, task.app.coord_link, options)
+    with limited_wait(task.app.coord_link) if asks_cluster else nullcontext():
         if hides_key(task, options):
             warn_of_hidden_arguments(task)
             register_hidden_arguments(task, args, kwargs, options, may_wait=asks_cluster)
@@ -202,7 +203,7 @@ def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, 
     """Return a `PreparedCall` if the call has to reserve its key.  Otherwise publish it with `send`, and return its result."""
     headers = fresh_headers(options.get("task_id"), options)
     task_id = options.get("task_id") or uuid()
-    link = task._coord_link
+    link = task.app.coord_link
     if not options.get("retries"):  # a retry keeps the tenant of the previous attempt
         set_tenant_header(task, headers)
 
@@ -225,7 +226,7 @@ def reserve_and_send(call: PreparedCall) -> Any:
     """Reserve the key, and send the call.  For a duplicate, return or raise as `on_duplicate` specifies."""
     outcome = None
     if call.can_serve:
-        outcome = _reserve_key(call, call.task._coord_link.connection())
+        outcome = _reserve_key(call, call.task.app.coord_link.connection())
 
     if outcome is None:
         return _send_unreserved(call.task, call.task_id, call.headers, call.send)
@@ -245,7 +246,7 @@ def _send_unchecked(call: PreparedCall, unchecked: _Unchecked) -> Any:
     """Send a call with its time, so that its worker can find out whether it is a duplicate (`running/unchecked.py`)."""
     task = call.task
     wanted = call.wanted
-    if task.singleton._serves_unchecked_calls and not wanted.is_retry:
+    if task.singleton.rules.serves_unchecked_calls and not wanted.is_retry:
         call.headers[CALL_TIME_HEADER] = CallTime.of_call(call.called, delay_s=wanted.due - wanted.since).header()
     if not unchecked.may_be_reserved:
         return _send_unreserved(task, call.task_id, call.headers, call.send)
@@ -263,12 +264,12 @@ def _send_unchecked(call: PreparedCall, unchecked: _Unchecked) -> Any:
         raise
     finally:
         if not leaves_reservation:
-            withdraw_task_later(task._coord_link, call.reservation_path, wanted)
+            withdraw_task_later(task.app.coord_link, call.reservation_path, wanted)
 
 
 def _send_reserved(call: PreparedCall, reserved: KeyReserved) -> Any:
     """Send a call that has reserved its key.  Undo the reservation if that fails."""
-    link = call.task._coord_link
+    link = call.task.app.coord_link
     wanted = call.wanted
 
     call.headers[RESERVATION_HEADER] = reserved.reservation.header()
@@ -305,7 +306,7 @@ def _has_caller_with_own_id(task: Singleton, options: dict[str, Any]) -> bool:
 
 def should_reserve(task: Singleton, link: AppLink, options: dict[str, Any]) -> bool:
     """Whether a call with these options is checked for duplicates.  The table at the top of this module gives the reasons."""
-    if not task.singleton._reserves:
+    if not task.singleton.rules.reserves:
         return False
     if link.must_not_block:
         # A worker's event loop must not block on the cluster.  It publishes tasks for `retry_on_worker_lost`, and in `on_failure`
@@ -339,7 +340,7 @@ def _queued_task(task: Singleton, project: Project, task_id: str, message_id: st
         due=due,
         until=until,
         message_id=message_id,
-        is_replaceable=task.singleton._is_replaceable,
+        is_replaceable=task.singleton.rules.is_replaceable,
         is_retry=bool(options.get("retries")),
         expires=expiry,
         options=options_to_store(task, options),
@@ -378,7 +379,7 @@ def _reserve_key(
         if isinstance(error, errors.SessionExpired) and not is_repeated:
             # The session expired while the process was suspended, so the write was not applied.  Retry with a new session.
             single_call = replace(call, batch_outcome=None)
-            return _reserve_key(single_call, task._coord_link.connection(), is_repeated=True)
+            return _reserve_key(single_call, task.app.coord_link.connection(), is_repeated=True)
         return _apply_on_unavailable(call, error)
     except errors.CoordError as error:
         return _apply_refusal(call, error)
@@ -410,12 +411,12 @@ def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> _Unch
     """The cluster has not answered.  Raise `CoordUnavailable`, unless the call is to be sent without a reservation."""
     task = call.task
     may_be_reserved = not isinstance(error, errors.RetryableError)
-    if task.singleton._sends_in_outage or call.wanted.is_retry:
+    if task.singleton.rules.sends_in_outage or call.wanted.is_retry:
         return _Unchecked(may_be_reserved)
 
     failure = not_sent(task.name, call.key, error)
     if may_be_reserved:
-        withdraw_task_later(task._coord_link, call.reservation_path, call.wanted)
+        withdraw_task_later(task.app.coord_link, call.reservation_path, call.wanted)
         call.report_unsent(failure)
     raise failure from error
 
@@ -426,7 +427,7 @@ def _apply_refusal(call: PreparedCall, error: errors.CoordError) -> _Unchecked:
     if not call.wanted.is_retry:
         if not isinstance(error, errors.LimitExceeded):
             raise error
-        if not task.singleton._sends_in_outage:
+        if not task.singleton.rules.sends_in_outage:
             raise no_room(task.name, error) from error
     _throttled_log.warning("%s is sent without a check for duplicates: %s", task.name, error)
     return _Unchecked(may_be_reserved=False)
@@ -435,7 +436,7 @@ def _apply_refusal(call: PreparedCall, error: errors.CoordError) -> _Unchecked:
 def _withdraw_interrupted(call: PreparedCall, error: BaseException) -> None:
     """Clean up after a soft time limit or Ctrl-C has interrupted the request: the cluster may still store the reservation."""
     call.report_unsent(error)
-    link = call.task._coord_link
+    link = call.task.app.coord_link
     path = call.reservation_path
     wanted = call.wanted
     if isinstance(error, KeyboardInterrupt | SystemExit):
@@ -456,12 +457,12 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
     wanted = call.wanted
     lock_path, value_path = singleton_paths(task.name, call.key)
     # The call is a duplicate of the task that holds this lock.  None: a running task does not count.
-    blocking_lock = None if task.singleton._is_free_while_running else lock_path
+    blocking_lock = None if task.singleton.rules.is_free_while_running else lock_path
     needs_reply = _needs_forwarded_result(call)
     deadline_s = time.monotonic() + RELEASE_S
 
     ignored_ids: set[str] = set()  # tasks that have the key, but will not serve this call
-    run = task._own_run
+    run = own_run(task)
     if run is not None and run.has_returned and run.lock_path == lock_path:
         # This call comes from a hook, such as `on_success`, of a run that has the same lock.
         ending.mark(run)
@@ -519,7 +520,7 @@ def _is_own_reservation(task: Singleton, taken: KeyTaken) -> bool:
     """Whether the reservation is that of the running message: it was written, but its publisher got no response."""
     if taken.queued is None:
         return False
-    run = task._own_run
+    run = own_run(task)
     return run is not None and taken.queued.message_id == message_id_of(run.request)
 
 
@@ -545,7 +546,7 @@ def _handle_duplicate(call: PreparedCall, taken: KeyTaken) -> Any:
         call.send(task_id=call.task_id, headers={**call.headers, JOINED_HEADER: taken.task_id})
 
     entry_name = call.headers.get(ENTRY_HEADER) or ""
-    calls.add_duplicate(task._coord_link, task.name, call.key, taken.task_id, str(entry_name))
+    calls.add_duplicate(task.app.coord_link, task.name, call.key, taken.task_id, str(entry_name))
 
     if task.singleton.on_duplicate == "raise":
         raise DuplicateTask(call.key, taken.task_id or None, f"{task.name} was not sent")

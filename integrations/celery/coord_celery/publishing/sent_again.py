@@ -13,7 +13,7 @@ So a task whose first message has started is not sent again, and otherwise the m
 record alone stops no message.  If the publisher dies between two steps, the first message still runs, and a later call sends the
 task again.
 
-The *resent id* is the first message's id with a suffix (`messages.resent_id`).  Each further message of the task
+The *resent id* is the first message's id with a suffix (`headers.resent_id`).  Each further message of the task
 has the resent id, too.
 
 The second message has the arguments and headers of the new call, and the options of the first one, which the reservation stores.
@@ -148,7 +148,7 @@ def send_again(
     resent = replace(queued, due=now, message_id=resent_id(message_id))
     is_first_resend = resent.message_id != message_id
     try:
-        client = task._coord_link.client()
+        client = task.app.coord_link.client()
         if is_first_resend:
             client.value(run_record_path(task, message_id)).compare_and_set(0, SENT_AGAIN, ttl=SENT_AGAIN_S)
         value = client.value(reservation.path)
@@ -169,7 +169,7 @@ def send_again(
         send(**overrides)
     except BaseException:
         still_overdue = replace(resent, due=queued.due)
-        restore(task._coord_link, KeyReserved(new_reservation, replaced=still_overdue))
+        restore(task.app.coord_link, KeyReserved(new_reservation, replaced=still_overdue))
         raise
 
 

@@ -2,12 +2,11 @@
 
 from typing import Protocol
 
-from coord_celery.definition.call_key import KeyedByTenant
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.running.run_state import Guarded
 
 
-class Singleton(Guarded, KeyedByTenant, Protocol):
+class Singleton(Guarded, Protocol):
     singleton: SingletonOptions
 
     @property

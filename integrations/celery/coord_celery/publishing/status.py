@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
 
-from coord_celery.cluster.paths import is_spare, project_path, queue_key, singleton_paths, task_ids_of
+from coord_celery.cluster.paths import is_spare, project_path, singleton_paths, task_ids_of, waiting_queue_of
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.config.project import Project
 from coord_celery.definition.call_key import as_received, key_of_message, set_tenant_header
@@ -54,15 +54,15 @@ class StatusQuery:
 
         if task.singleton.limits:
             args, kwargs = as_received(task, args, kwargs)
-        uses = [Use(limit, task._coord_limit_key(limit, args, kwargs)) for limit in task.singleton.limits]
+        uses = [Use(limit, task.coord_internals.limit_key(limit, args, kwargs)) for limit in task.singleton.limits]
         demand = demand_of(task.singleton, task.name, self._key, limit=None, uses=uses, route="", rate=0)
         #: The task can wait in the queues whose keys start with this path.
-        self._first_need = demand.key.rpartition(" ")[0]
+        self._first_need = demand.waiting_queue.rpartition(" ")[0]
 
     def ask(self) -> TaskStatus | None:
         """Return the task that runs, or else the next one.  Raises `CoordUnavailable`."""
         try:
-            client = self._task._coord_link.client()
+            client = self._task.app.coord_link.client()
             # Read the queued task both before and after the running one, so that a task that starts or is retried in between is not
             # missed.
             queued = self._find_queued(client)
@@ -117,26 +117,26 @@ class StatusQuery:
     def _find_waiting(self, client: Client, queued: TaskStatus | None) -> TaskStatus | None:
         """Return the parked task.  Other tasks wait at a shared limit, too, so only the one that reserved the key counts there."""
         lot = client.parking(parking_path(self._task.app))
-        keys = [self._lock, queue_key(self._lock)]
+        keys = [self._lock, waiting_queue_of(self._lock)]
         if queued is not None and self._first_need != self._lock:
             lot_status = lot.info(after=self._first_need)
             if lot_status:
-                prefix = queue_key(self._first_need, "")
+                prefix = waiting_queue_of(self._first_need, "")
                 keys += [queue.key for queue in lot_status.keys if queue.key.startswith(prefix)]
 
         for key in keys:
-            for piece in lot.waiting(key, PIECES_NAMED_MAX):
-                possible_ids = task_ids_of(piece.id)
+            for parked in lot.waiting(key, PIECES_NAMED_MAX):
+                possible_ids = task_ids_of(parked.id)
                 task_id = min(possible_ids, key=len) if queued is None else queued.task_id
-                if task_id not in possible_ids or is_spare(piece.id):
+                if task_id not in possible_ids or is_spare(parked.id):
                     continue
                 if not is_revoked(client, task_id):
-                    return TaskStatus("waiting", task_id, _to_datetime(time.time() - piece.since))
+                    return TaskStatus("waiting", task_id, _to_datetime(time.time() - parked.since))
         return None
 
     @property
     def _project(self) -> Project:
-        return self._task._coord_link.settings.project
+        return self._task.app.coord_link.settings.project
 
 
 def _has_key_arguments(task: Singleton, args: Any, kwargs: Any) -> bool:
@@ -144,10 +144,10 @@ def _has_key_arguments(task: Singleton, args: Any, kwargs: Any) -> bool:
     options = task.singleton
     if callable(options.key):
         return False
-    if options.key is None and options._key_names is None:  # all arguments are in the key
+    if options.key is None and options.rules.key_names is None:  # all arguments are in the key
         return False
 
-    places = task._coord_parameters(is_passed_on=False).places(args, kwargs)
+    places = task.coord_internals.parameters(is_passed_on=False).places(args, kwargs)
     try:
         return all(isinstance(places.find(name), Given) for name in names_in_key(options))
     except KeyError:

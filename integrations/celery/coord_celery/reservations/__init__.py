@@ -4,7 +4,7 @@ A singleton task holds its lock only while it runs.  While it is queued, a *rese
 task's id (`reservation.QueuedTask`).  `publishing/` and `running/` take a reservation through these steps:
 
     reserve    the publisher writes it, unless another task has the key.  The outcome is `KeyReserved` or `KeyTaken`
-    send       the message names it by path and version (`messages.Reservation`).  If the publish fails, `restore` undoes the write
+    send       the message names it by path and version (`headers.Reservation`).  If the publish fails, `restore` undoes the write
     confirm    only with on_duplicate="replace": the publisher records that the message is sent, so older messages need not run
     start      the worker deletes it in the request that takes the lock, or separately with `withdraw`
     abandon    instead of the start, if the task will not run, for example because it is revoked or has expired

@@ -34,7 +34,7 @@ _results: WeakValueDictionary[tuple[str, str], Any] = WeakValueDictionary()
 def are_forwarded(task: Task) -> bool:
     """Return whether the duplicates of this task need a result of their own."""
     options = getattr(task, "singleton", None)
-    if options is None or not options._reserves:
+    if options is None or not options.rules.reserves:
         return False
     return options.on_duplicate == "return" and isinstance(task.backend, RPCBackend)
 
@@ -44,7 +44,7 @@ def subscribe(task: Task, task_id: str) -> bool:
     with task.app.producer_or_acquire() as producer:
         task.backend.on_task_call(producer, task_id)  # this declares the thread's reply queue
 
-    value = task._coord_link.client().value(replies_path(task_id))
+    value = task.app.coord_link.client().value(replies_path(task_id))
     own_queue = task.backend.oid.encode()
     while True:
         version = 0
@@ -82,7 +82,7 @@ def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | N
     if not are_forwarded(task):
         return
     try:
-        value = task._coord_link.client().value(replies_path(task_id))
+        value = task.app.coord_link.client().value(replies_path(task_id))
         stored = value.get()
         if stored is None:
             return

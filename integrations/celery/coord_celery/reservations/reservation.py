@@ -64,10 +64,10 @@ class QueuedTask:
     #: When the task's message expires; 0: never.
     expires: float = 0
     #: Two reservation versions of a replaceable task (`running/replacing.py`); 0 means none.  `oldest` is the version of the oldest
-    #: replaced message that can still run.  `turn` is the version from which messages run even though they were replaced.  Without
-    #: `turn`, no call of a key might ever run while the broker has a backlog.
+    #: replaced message that can still run.  `runs_from` is the version from which messages run even though they were replaced.
+    #: Without `runs_from`, no call of a key might ever run while the broker has a backlog.
     oldest: int = 0
-    turn: int = 0
+    runs_from: int = 0
     #: The latest `until` of the tasks that this one has replaced.  Their messages can come until then.
     replaced_until: float = 0
     #: Whether the task will not run.  Its reservation is kept, so that a message that the task has replaced (an older call or a
@@ -109,7 +109,7 @@ class QueuedTask:
             "retry": self.is_retry,
             "expires": self.expires,
             "oldest": self.oldest,
-            "turn": self.turn,
+            "turn": self.runs_from,
             "replaced_until": self.replaced_until,
             "abandoned": self.is_abandoned,
         }
@@ -147,7 +147,7 @@ class QueuedTask:
 
     def after_send(self, older: QueuedTask) -> QueuedTask:
         """Return what to store when the message is sent, and has replaced the older task."""
-        return replace(self, oldest=older.oldest, turn=older.turn, replaced_until=older.needed_until)
+        return replace(self, oldest=older.oldest, runs_from=older.runs_from, replaced_until=older.needed_until)
 
     def before_send(self, older: QueuedTask | None) -> QueuedTask:
         """Return what to store until the message is sent.  It lasts as long as the older task may need it."""
@@ -219,7 +219,7 @@ class QueuedTask:
                 is_retry=is_retry,
                 expires=float(fields.get("expires", 0)),
                 oldest=int(fields.get("oldest", 0)),
-                turn=int(fields.get("turn", 0)),
+                runs_from=int(fields.get("turn", 0)),
                 replaced_until=float(fields.get("replaced_until", 0)),
                 is_abandoned=bool(fields.get("abandoned")),
                 stands_in_for=SilentHolder.parse(fields.get("stands_in_for")),

@@ -32,9 +32,9 @@ from coord_celery.messages.headers import (
     STAND_IN_HEADER,
     is_resent_id,
     message_id_of,
-    turn_keys,
+    turn_queues,
 )
-from coord_celery.messages.stamps import WorkflowRun, stamp_in
+from coord_celery.messages.stamps import WorkflowExecution, stamp_in
 from coord_celery.pool import arrival_order, time_limits
 from coord_celery.running import debouncing, direct_calls, ending, replacing, results, standing_in, unchecked
 from coord_celery.running.decide import (
@@ -93,10 +93,10 @@ _BACKLOGS_MAX = 1_000
 
 def short_waits(run: Run) -> AbstractContextManager[None]:
     """Return a context in which a message that has not started does not keep its process for long in an outage."""
-    if run.is_call or run.has_started:
+    if run.is_inline or run.has_started:
         return nullcontext()
-    link = run.task._coord_link
-    if run.options._fails_in_outage or _has_strict_order(run):  # giving up would cost its run, or its place
+    link = run.task.app.coord_link
+    if run.options.rules.fails_in_outage or _has_strict_order(run):  # giving up would cost its run, or its place
         return link.giving_up_after(link.settings.cluster.timeout_ms / 1000)
     return link.giving_up_after()
 
@@ -105,7 +105,7 @@ def _has_strict_order(run: Run) -> bool:
     """Whether the task's calls run one after the other, in the order of their arrival."""
     if any(limit.limit == 1 for limit in run.options.limits):
         return True
-    return run.options._keeps_order and getattr(run.options, "limit", 1) == 1
+    return run.options.rules.keeps_order and getattr(run.options, "limit", 1) == 1
 
 
 def admit(run: Run, callers: Sequence[Run]) -> Outcome:
@@ -114,7 +114,7 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
     try:
         return _find_outcome(run, callers)
     except (errors.WrongType, errors.LimitExceeded) as error:
-        if not run.demand.key:
+        if not run.demand.waiting_queue:
             raise  # the task's own function has raised it
         return requeue(run.options, SingletonConflict(run.key, reason=f"the task cannot wait in the cluster: {error}"))
     except OUTAGE_ERRORS as error:
@@ -133,11 +133,11 @@ def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
     if (outcome := _identify(run)) is not None:
         return outcome
 
-    run.connection = run.task._coord_link.connection()
+    run.connection = run.task.app.coord_link.connection()
     if (outcome := _check_duplicate(run)) is not None:
         return outcome
 
-    outcome = direct_calls.acquire(run, callers) if run.is_call else _admit_from_broker(run)
+    outcome = direct_calls.acquire(run, callers) if run.is_inline else _admit_from_broker(run)
     if outcome is not RUN:
         return outcome
     return _check_under_lock(run)
@@ -145,14 +145,14 @@ def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
 
 def _check_revoked(run: Run) -> Outcome | None:
     """Return the outcome of a revoked task that has waited.  The workers that got the command may have forgotten it, or be gone."""
-    if run.is_call or not _has_waited_anywhere(run):
+    if run.is_inline or not _has_waited_anywhere(run):
         return None
     try:
-        if not is_revoked(run.task._coord_link.client(), run.task_id):
+        if not is_revoked(run.task.app.coord_link.client(), run.task_id):
             return None
     except errors.CoordError:
         # End like a call whose request for the lock has failed: without hooks, and with its key in its state.
-        run.connection = run.task._coord_link.connection()
+        run.connection = run.task.app.coord_link.connection()
         with suppress(Exception):  # of the task's own functions
             run.identify()
         raise
@@ -190,7 +190,7 @@ def _identify(run: Run) -> Outcome | None:
 def _is_requeued_after(run: Run, error: Exception) -> bool:
     """Whether the message has waited, has requeues left, and Celery would retry this error of a body."""
     has_waited = run.parked_header is not None or ATTEMPT_HEADER in run.headers
-    if run.is_call or not has_waited:
+    if run.is_inline or not has_waited:
         return False
     if run.function_errors >= _REQUEUES_AFTER_ERROR_MAX:
         return False
@@ -221,7 +221,7 @@ def _ordered_locks(run: Run) -> list[str]:
     for need in run.demand.needs:
         if need.kind == RATE or need.limit != 1:
             continue
-        if run.options._keeps_order or not run.is_own(need):
+        if run.options.rules.keeps_order or not run.is_own(need):
             paths.append(need.path)
     return paths
 
@@ -260,16 +260,16 @@ def _acquire(run: Run) -> Outcome:
     The first request only tries to take the needs.  Once the decision is to wait, each request also has the message to park.
     """
     message = _message_of(run)
-    turn_key = _use_turn(run)
+    turn_queue = _use_turn(run)
     decision = _decide_from_backlog(run, message)  # None until the cluster has refused, unless the key has a backlog
     blocker = None
     idle = 0  # how many of the waiting tasks will not run
 
     for _ in range(_ATTEMPTS):
         if decision is None:
-            answer = _ask_and_sleep(run, turn_key)
+            answer = _ask_and_sleep(run, turn_queue)
         elif decision.action is Action.WAIT:
-            answer = _ask(run, turn_key, to_park=_prepare_wait(run, decision, idle))
+            answer = _ask(run, turn_queue, to_park=_prepare_wait(run, decision, idle))
         else:
             return decision
 
@@ -299,7 +299,7 @@ def _acquire(run: Run) -> Outcome:
 
 def _decide_from_backlog(run: Run, message: Message) -> Outcome | None:
     """Decide without a request if this process has just parked a task with the same key behind a backlog."""
-    backlog = _backlogs.get((run.task._coord_link, run.demand.key))
+    backlog = _backlogs.get((run.task.app.coord_link, run.demand.waiting_queue))
     if backlog is None:
         return None
     parked_s, answer = backlog
@@ -313,7 +313,7 @@ def _remember_backlog(run: Run, answer: Blocked) -> None:
     if len(_backlogs) >= _BACKLOGS_MAX:
         _backlogs.clear()
     if answer.waiting >= BACKLOG_MIN:
-        _backlogs[run.task._coord_link, run.demand.key] = time.monotonic(), answer
+        _backlogs[run.task.app.coord_link, run.demand.waiting_queue] = time.monotonic(), answer
 
 
 def _is_queue_full(waiting_max: int, *, ahead: int, idle: int, idle_before: int) -> bool:
@@ -333,8 +333,8 @@ def _leave_spare(run: Run, blocker: Blocker | None, waiting_id: str) -> None:
     """Park a spare if the skipped call relies on the waiting task with this id."""
     if blocker is None or blocker.is_foreign:
         return
-    if run.options._merges_waiting:
-        _ask(run, turn_key="", to_park=parking.spare_wait(run.task, run.demand, waiting_id))
+    if run.options.rules.merges_waiting:
+        _ask(run, turn_queue="", to_park=parking.spare_wait(run.task, run.demand, waiting_id))
 
 
 def _always_waits(run: Run, message: Message) -> bool:
@@ -345,7 +345,7 @@ def _always_waits(run: Run, message: Message) -> bool:
         return False
     if message.is_stand_in or message.joins:
         return False
-    return run.options._conflict == "wait" and run.options._waiting_max is None
+    return run.options.rules.conflict == "wait" and run.options.rules.waiting_max is None
 
 
 def _overtakes(run: Run) -> bool:
@@ -355,61 +355,61 @@ def _overtakes(run: Run) -> bool:
 
     needs_only_own_key = not (run.options.limits or run.demand.has_rate)
     # The message has replaced the waiting tasks, or they are no conflict for it.
-    ignores_queue = CONDITION_HEADER in run.headers or run.options._conflict != "wait"
+    ignores_queue = CONDITION_HEADER in run.headers or run.options.rules.conflict != "wait"
     if needs_only_own_key and ignores_queue:
         return True
     return run.other_requeues >= _REQUEUES_BEHIND_MAX
 
 
 def _use_turn(run: Run) -> str:
-    """Return the key of the turn with which the message asks, and give up any other."""
+    """Return the waiting queue of the turn with which the message asks, and give up any other."""
     header = run.parked_header
     if header is None:
         return ""
-    if run.task.name == WORKFLOW_TASK and not header.key.startswith(run.lock_path):
+    if run.task.name == WORKFLOW_TASK and not header.waiting_queue.startswith(run.lock_path):
         return ""  # the turn at a workflow's lock ends when the body takes that lock
 
-    turn_key = header.key
+    turn_queue = header.waiting_queue
     # A stand-in that has joined a holder has waited outside the queue of its key, so it goes after the tasks in that queue.
     is_joined_stand_in = STAND_IN_HEADER in run.headers and JOINED_HEADER in run.headers
     if header.expired or is_joined_stand_in:
-        turn_key = ""
-    for key in turn_keys(run.headers) - {turn_key}:
-        parking.unpark(run.task, key)
-    return turn_key
+        turn_queue = ""
+    for queue in turn_queues(run.headers) - {turn_queue}:
+        parking.unpark(run.task, queue)
+    return turn_queue
 
 
-def _ask_and_sleep(run: Run, turn_key: str) -> Blocked | None:
+def _ask_and_sleep(run: Run, turn_queue: str) -> Blocked | None:
     """Ask without the message.  If the cluster says that the turn is a little early for a rate, sleep, and ask again."""
     left_ms = 0
-    if turn_key and run.demand.has_rate:
+    if turn_queue and run.demand.has_rate:
         limit_s = time_limits.shortest_s(run.task, run.request)
         left_ms = round(1000 * min(_SLEEP_S_MAX, _SLEEP_SHARE_MAX * limit_s))
 
     while True:
-        answer = _ask(run, turn_key, sleep_ms_max=max(0, left_ms))
+        answer = _ask(run, turn_queue, sleep_ms_max=max(0, left_ms))
         if answer is None or not answer.sleep_ms:
             return answer
         time.sleep(answer.sleep_ms / 1000)
         left_ms -= answer.sleep_ms
 
 
-def _ask(run: Run, turn_key: str, *, to_park: tuple[str, Wait] | None = None, sleep_ms_max: int = 0) -> Blocked | None:
+def _ask(run: Run, turn_queue: str, *, to_park: tuple[str, Wait] | None = None, sleep_ms_max: int = 0) -> Blocked | None:
     """Send `AcquireAll`, and return None if it is granted.  `to_park`: the id and the message to park otherwise."""
     needs_grant = bool(run.demand.needs or _message_lock(run))
     if not needs_grant and run.reservation is None and run.id_to_check is None:
         return None
 
-    job = _job_of(run, turn_key, to_park, sleep_ms_max)
-    run.add_fence()
+    job = _job_of(run, turn_queue, to_park, sleep_ms_max)
+    run.watch_lease()
     try:
-        answer = Jobs(run.task._coord_link.client()).acquire(job, run.task_id, run.held)
+        answer = Jobs(run.task.app.coord_link.client()).acquire(job, run.task_id, run.held)
     except errors.CoordError:
         if needs_grant:
             raise
         return None  # the request would only have looked for a copy, and deleted the reservation, which is done later
     if isinstance(answer, Blocked):
-        run.remove_fence()
+        run.unwatch_lease()
         return answer
 
     # The cluster has deleted the reservation with the grant, unless a resend has rewritten it for another message.
@@ -420,13 +420,13 @@ def _ask(run: Run, turn_key: str, *, to_park: tuple[str, Wait] | None = None, sl
     return None
 
 
-def _job_of(run: Run, turn_key: str, to_park: tuple[str, Wait] | None, sleep_ms_max: int) -> AcquireAll:
+def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_ms_max: int) -> AcquireAll:
     """Return the one request that checks for a copy that has run, takes all needs, and deletes the reservation."""
     if to_park is None:
-        piece_id = parking.piece_id(run.request)
+        parked_id = parking.parked_id_of(run.request)
         wait = None
     else:
-        piece_id, wait = to_park
+        parked_id, wait = to_park
 
     record_path = ""
     message_id = run.id_to_check
@@ -441,18 +441,18 @@ def _job_of(run: Run, turn_key: str, to_park: tuple[str, Wait] | None, sleep_ms_
     may_have_copies = run.may_have_run_before or is_redelivered(run.request)
     return AcquireAll(
         path=parking.parking_path(run.task.app),
-        key=run.demand.key,
-        id=piece_id,
+        key=run.demand.waiting_queue,
+        id=parked_id,
         owner=NO_OWNER,
         needs=run.demand.needs,
-        turn=turn_key,
+        turn=turn_queue,
         overtakes=_overtakes(run),
         ordered=run.demand.ordered,
         route=run.demand.route,
         done=record_path,  # refuse if a copy has run
         queued=reservation,  # delete it with the grant
         own_lock=_message_lock(run),
-        checks_label=run.options._locks and may_have_copies,
+        checks_label=run.options.rules.locks and may_have_copies,
         wait=wait,
         sleep_ms_max=sleep_ms_max,
         called=() if run.call_time is None else run.call_time.moments,
@@ -461,7 +461,7 @@ def _job_of(run: Run, turn_key: str, to_park: tuple[str, Wait] | None, sleep_ms_
 
 def _message_lock(run: Run) -> str:
     """Return the path of the lock that keeps copies of the message apart if its task has no lock; otherwise an empty string."""
-    if run.takes_lock and not run.options._locks:
+    if run.takes_lock and not run.options.rules.locks:
         return run.lock_path
     return ""
 
@@ -476,20 +476,20 @@ def _prepare_wait(run: Run, waiting: Outcome, idle: int) -> tuple[str, Wait]:
 
 def _count_waiting(run: Run) -> tuple[int, list[str]]:
     """Return how many of the first tasks that wait will not run, and the ids of the others."""
-    client = run.task._coord_link.client()
-    pieces = client.parking(parking.parking_path(run.task.app)).waiting(run.demand.key, _REVOKED_CHECKS_MAX)
+    client = run.task.app.coord_link.client()
+    parked_messages = client.parking(parking.parking_path(run.task.app)).waiting(run.demand.waiting_queue, _REVOKED_CHECKS_MAX)
 
     will_run = []
-    for piece in pieces:
-        if is_spare(piece.id):
+    for parked in parked_messages:
+        if is_spare(parked.id):
             continue
-        task_ids = task_ids_of(piece.id)
+        task_ids = task_ids_of(parked.id)
         if any(is_revoked(client, task_id) for task_id in task_ids):
             continue
         if is_redelivered(run.request) and run.task_id in task_ids:
             continue  # if the message were skipped for its own retry, its result would replace that of the retry
-        will_run.append(piece.id)
-    return len(pieces) - len(will_run), will_run
+        will_run.append(parked.id)
+    return len(parked_messages) - len(will_run), will_run
 
 
 def _message_of(run: Run) -> Message:
@@ -529,7 +529,7 @@ def _needed_workflow_lock(run: Run) -> str:
     stamp = stamp_in(vars(run.request))
     if not stamp:
         return ""
-    path = WorkflowRun.parse(stamp).path
+    path = WorkflowExecution.parse(stamp).path
     if any(need.path == path for need in run.demand.needs):
         return path
     return ""
@@ -560,7 +560,7 @@ def _blocker_kind(run: Run, need: Need | None) -> BlockerKind:
 
 def _check_shared_holders(run: Run, blocker: Blocker, need: Need, oldest: Owner) -> Blocker:
     """Add to the blocker whether a holder of the shared limit has finished its work."""
-    if run.options._when_limit_is_full == "wait":
+    if run.options.rules.when_limit_is_full == "wait":
         return blocker
     holders = [owner.label for owner in _read_holders(run, need, oldest)]
     if not holders or run.task_id in holders:
@@ -574,7 +574,7 @@ def _check_own_holders(run: Run, blocker: Blocker, need: Need, oldest: Owner) ->
     """Add to the blocker whether a holder of the task's own key belongs to another project, or has finished its work."""
     checks_ending = ending.needs_marker(run)
     owners = _read_holders(run, need, oldest) if checks_ending else [oldest]
-    project = run.task._coord_link.settings.project
+    project = run.task.app.coord_link.settings.project
     for owner in owners:
         other = Project.of_owner(owner)
         if project.is_other(other):
@@ -592,7 +592,7 @@ def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
     """Return the holders of a lock or limit.  `oldest`: the holder that the cluster has named in its answer."""
     if need.limit <= 1:
         return [oldest]
-    state = run.task._coord_link.client().semaphore(need.path, 1).state(_HOLDERS_READ_MAX, 0)
+    state = run.task.app.coord_link.client().semaphore(need.path, 1).state(_HOLDERS_READ_MAX, 0)
     return [party.owner for party in state.holders]
 
 
@@ -609,6 +609,6 @@ def _check_under_lock(run: Run) -> Outcome:
     if (outcome := debouncing.check_at_start(run)) is not None:
         return outcome
 
-    if run.parked_header is not None and run.options._merges_waiting:
-        parking.unpark_spare(run.task, run.parked_header.key)
+    if run.parked_header is not None and run.options.rules.merges_waiting:
+        parking.unpark_spare(run.task, run.parked_header.waiting_queue)
     return RUN

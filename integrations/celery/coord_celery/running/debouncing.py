@@ -30,7 +30,7 @@ from coord_core import errors
 def check(run: Run) -> Outcome | None:
     """Return the outcome if a later call has replaced the message."""
     header = run.window
-    link = run.task._coord_link
+    link = run.task.app.coord_link
     if header is None:
         return None
 
@@ -66,7 +66,7 @@ def check_at_start(run: Run) -> Outcome | None:
         message_id = message_id_of(run.request) or ""
         return replace(stored.without(run.task_id), started=header.ticket, started_id=run.task_id, started_message_id=message_id)
 
-    stored = windows.update(run.task._coord_link, header.path, start)
+    stored = windows.update(run.task.app.coord_link, header.path, start)
     if is_replaced:
         return _drop_message(run)
     if stored.started > header.ticket:
@@ -77,7 +77,7 @@ def check_at_start(run: Run) -> Outcome | None:
 
 def _wait_for_later_window(run: Run, header: WindowHeader) -> Outcome | None:
     """Return the outcome of a repeat while a later call is queued.  If that call is revoked or expires, the repeat runs."""
-    _, stored = windows.read(run.task._coord_link, header.path)
+    _, stored = windows.read(run.task.app.coord_link, header.path)
     for window in stored.pending:
         if window.ticket > header.ticket and window.task_id != run.task_id:
             return requeue(run.options, SingletonConflict(run.key, window.task_id, "a later call does its work"))
@@ -95,7 +95,7 @@ def _should_seal(run: Run, header: WindowHeader, window: Window) -> bool:
     due = min(window.due, window.since + max_wait)
     if due > time.time():
         return False
-    return run.task._coord_link.client().lock(header.lock_path).holder() is None
+    return run.task.app.coord_link.client().lock(header.lock_path).holder() is None
 
 
 def _is_replaced(run: Run, header: WindowHeader, stored: Windows) -> bool:

@@ -94,7 +94,7 @@ def fail(error: Exception, path: str = "", other: str | None = None) -> Outcome:
 
 def requeue(options: GuardOptions, error: SingletonError) -> Outcome:
     """Return the outcome of a message that cannot wait in the cluster."""
-    if isinstance(error, CoordUnavailable) and options._fails_in_outage:
+    if isinstance(error, CoordUnavailable) and options.rules.fails_in_outage:
         return fail(error)
     return Outcome(Action.REQUEUE, value=error, other=error.holder_task_id, reason=error.reason or str(error))
 
@@ -185,14 +185,14 @@ def _waits_as_duplicate(options: GuardOptions, message: Message, blocker: Blocke
     """Whether the message waits outside the queue of its key.  It will probably not run, so no call may be skipped for it."""
     if not message.is_unchecked or blocker.reason != "full":
         return False
-    return policy == "wait" or not options._cooldown_s  # in a cooldown, the holder may have ended long ago
+    return policy == "wait" or not options.rules.cooldown_s  # in a cooldown, the holder may have ended long ago
 
 
 def _conflict_policy(options: GuardOptions, blocker: Blocker) -> str:
     """Return what the options say for a conflict with this blocker: wait, join, skip or fail."""
     if blocker.kind is BlockerKind.SHARED:
-        return options._when_limit_is_full
-    return options._conflict
+        return options.rules.when_limit_is_full
+    return options.rules.conflict
 
 
 def _is_copy(message: Message, blocker: Blocker) -> bool:
@@ -253,7 +253,7 @@ def _wait(options: GuardOptions, message: Message, blocker: Blocker, waiting_max
         timeout = None
     elif timeout is None:
         if blocker.kind is not BlockerKind.SHARED:  # at its timeout, a task loses its place in the queue
-            timeout = options._parked_s
+            timeout = options.rules.parked_s
     elif message.deadline is None:
         deadline = math.ceil(message.now + timeout)
     elif message.deadline <= message.now:
@@ -277,11 +277,11 @@ def _waiting_max(options: GuardOptions, message: Message, blocker: Blocker, poli
     if _is_never_skipped(message, blocker, policy):
         return None
     if blocker.kind is BlockerKind.SHARED:
-        return options._waiting_at_limit_max if policy == "wait" else None
+        return options.rules.waiting_at_limit_max if policy == "wait" else None
     if policy == "wait":
-        return options._waiting_max
+        return options.rules.waiting_max
     if policy == "join":
-        return None if blocker.is_ending else options._waiting_max
+        return None if blocker.is_ending else options.rules.waiting_max
     if blocker.is_ending and message.has_parent:
         return None  # a step of a chain has its own work
     return 1  # one task waits, and does the work of further ones that a conflict would skip
@@ -303,6 +303,6 @@ def _is_never_skipped(message: Message, blocker: Blocker, policy: str) -> bool:
 def when_queue_is_full(options: GuardOptions, key: str, waiting: Outcome) -> Outcome:
     """Return the outcome of a message that cannot wait, because `waiting_max` tasks wait already."""
     reason = "a task already waits" if waiting.waiting_max == 1 else f"{waiting.waiting_max} tasks already wait"
-    if options._conflict == "fail":
+    if options.rules.conflict == "fail":
         return fail(SingletonConflict(key, waiting.other, reason), path=waiting.path, other=waiting.other)
     return skip(reason, path=waiting.path, other=waiting.other)

@@ -38,7 +38,7 @@ def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
     if (outcome := _wait_for_pauses(run, deadline)) is not None:
         return outcome
 
-    run.add_fence()
+    run.watch_lease()
     for need in _in_locking_order(run):
         if _borrow(run, need, callers):
             continue
@@ -66,7 +66,7 @@ def _timeout_until(deadline: float) -> float | None:
 def _wait_for_rates(run: Run, deadline: float) -> Outcome | None:
     if _is_item_of_map(run):
         deadline = math.inf  # an item that times out would fail all the items after it
-    client = run.task._coord_link.client()
+    client = run.task.app.coord_link.client()
     for need in run.demand.needs:
         if need.kind != RATE:
             continue
@@ -79,12 +79,12 @@ def _wait_for_rates(run: Run, deadline: float) -> Outcome | None:
 def _is_item_of_map(run: Run) -> bool:
     caller = run.task.app.current_worker_task
     if caller is None:  # without `coord_eager`, that means that a `__call__` has moved the item to another thread
-        return not run.task._coord_link.eager
+        return not run.task.app.coord_link.eager
     return caller.name in MAP_TASKS
 
 
 def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
-    jobs = Jobs(run.task._coord_link.client())
+    jobs = Jobs(run.task.app.coord_link.client())
     paths: set[str] = set()
     for need in run.demand.needs:
         paths.update(need.pauses)
@@ -99,7 +99,7 @@ def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
 
 def _borrow(run: Run, need: Need, callers: Sequence[Run]) -> bool:
     """Use the lock or permit of a run in this thread, and return whether there is one to use."""
-    rejects_duplicates = run.is_own(need) and run.options._conflict in ("skip", "fail")
+    rejects_duplicates = run.is_own(need) and run.options.rules.conflict in ("skip", "fail")
     for caller in callers:
         if rejects_duplicates and caller.phase is not Phase.ENDING:
             continue
@@ -112,7 +112,7 @@ def _borrow(run: Run, need: Need, callers: Sequence[Run]) -> bool:
 
 def _take(run: Run, need: Need, deadline: float) -> Outcome | None:
     """Take one lock or limit, or return the outcome of a conflict."""
-    policy = run.options._conflict if run.is_own(need) else run.options._when_limit_is_full
+    policy = run.options.rules.conflict if run.is_own(need) else run.options.rules.when_limit_is_full
     waits = policy in ("wait", "join")
     handle = _handle_of(run, need)
     timeout = _timeout_until(deadline) if waits else 0
@@ -140,7 +140,7 @@ def _acquire_unless_conflict(
     """For a call that skips or fails at a conflict: wait if these holders are no conflict.  Returns whether it has the grant."""
     holders = [owner.label for owner in owners]
     if run.is_own(need):
-        project = run.task._coord_link.settings.project
+        project = run.task.app.coord_link.settings.project
         is_foreign = any(project.is_other(Project.of_owner(owner)) for owner in owners)
         is_ending = ending.is_any_ending(run, holders)
     else:
@@ -155,7 +155,7 @@ def _acquire_unless_conflict(
 
 
 def _handle_of(run: Run, need: Need) -> DistributedLock | DistributedSemaphore:
-    client = run.task._coord_link.client()
+    client = run.task.app.coord_link.client()
     if need.kind == LOCK:
         return client.lock(need.path, label=run.task_id, after_parked=False)
     # With `adjust`, the limit that was given last counts, so it can change while tasks run.

@@ -40,13 +40,13 @@ def mark(run: Run) -> None:
     if run.phase is Phase.ENDING:
         return
     run.phase = Phase.ENDING
-    if run.is_call or run.grant is None:
+    if run.is_inline or run.grant is None:
         return
     if not needs_marker(run):
         return
 
     try:
-        run.task._coord_link.client().value(_marker_path(run)).set(run.task_id.encode(), ttl=MARK_S)
+        run.task.app.coord_link.client().value(_marker_path(run)).set(run.task_id.encode(), ttl=MARK_S)
     except errors.CoordError as error:
         logger.warning("the tasks that follow %s[%s] may take it for a running task: %s", run.task.name, run.task_id, error)
 
@@ -55,7 +55,7 @@ def is_any_ending(run: Run, holders: Sequence[str]) -> bool:
     """Whether one of the tasks with these ids is about to release the lock or permit that `run` needs."""
     if not (holders and needs_marker(run)):
         return False
-    marker = run.task._coord_link.client().value(_marker_path(run)).get()
+    marker = run.task.app.coord_link.client().value(_marker_path(run)).get()
     if marker is not None and marker.value.decode(errors="replace") in holders:
         return True
     return has_any_ended(run, holders)
@@ -68,7 +68,7 @@ def has_any_ended(run: Run, holders: Sequence[str]) -> bool:
     for task_id in (*oldest, *newest):
         if stored_state(run.task, task_id) in states.READY_STATES:
             return True
-        if is_terminated(run.task._coord_link.client(), task_id):
+        if is_terminated(run.task.app.coord_link.client(), task_id):
             return True
     return False
 
@@ -76,9 +76,9 @@ def has_any_ended(run: Run, holders: Sequence[str]) -> bool:
 def needs_marker(run: Run) -> bool:
     """Whether other tasks need the marker.  Tasks that wait without a timeout do not need it."""
     options = run.options
-    if options._cooldown_s:  # the cooldown is a conflict, even if the holder has ended
+    if options.rules.cooldown_s:  # the cooldown is a conflict, even if the holder has ended
         return False
-    return options._conflict != "wait" or options.wait_timeout is not None
+    return options.rules.conflict != "wait" or options.wait_timeout is not None
 
 
 def _marker_path(run: Run) -> str:

@@ -17,6 +17,7 @@ from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
 from coord_celery.brokers import connections
 from coord_celery.brokers.redis.adapter.faults import may_be_error_of_broker
 from coord_celery.cluster.paths import reservation_path
+from coord_celery.definition.limit import root_of
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages.copies import (
     held_long_s,
@@ -34,7 +35,7 @@ from coord_celery.messages.headers import (
     headers_of_copies,
     is_resent_id,
     message_id_of,
-    turn_keys,
+    turn_queues,
 )
 from coord_celery.messages.task_message import TaskMessage, publish_again
 from coord_celery.pool import arrival_order
@@ -89,7 +90,7 @@ def _start(run: Run) -> None:
     unchecked.on_start(run)
     withdraw_reservation(run)
     acknowledge(run)
-    if run.options._is_over_at_start:
+    if run.options.rules.is_over_at_start:
         release_at_start(run)
     retaking.start(run)
     results.store_started(run)
@@ -106,7 +107,7 @@ def pass_on(run: Run, outcome: Outcome) -> NoReturn:
 
 def _pass_on(run: Run, outcome: Outcome) -> Outcome:
     """Give the message to the cluster or the broker, and return what has become of it.  For WAIT, `admit` has parked it already."""
-    if run.is_call:  # there is no message, so its caller gets the error
+    if run.is_inline:  # there is no message, so its caller gets the error
         return fail(outcome.value)
 
     if outcome.action in (Action.JOIN, Action.WAIT_FOR_LOCK):
@@ -129,8 +130,8 @@ def _park_at_lock(run: Run, outcome: Outcome) -> Outcome:
     joined_id = outcome.other if outcome.action is Action.JOIN else None
     try:
         # Leave other queues before joining this one, or two copies of a message that swap queues could remove each other.
-        for key in turn_keys(run.headers) - {outcome.path}:
-            parking.unpark(run.task, key)
+        for queue in turn_queues(run.headers) - {outcome.path}:
+            parking.unpark(run.task, queue)
         parking.park_at_lock(run.task, outcome.path, timeout=outcome.timeout, joins=joined_id)
     except errors.OutcomeUnknown as error:
         reason = f"it is not confirmed that the task waits in the cluster: {errors.failure_reason(error)}"
@@ -149,10 +150,10 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
     waits_for_other = outcome.other not in (None, run.task_id)  # that task may itself be waiting for this turn to end
     if waits_for_other or outcome.is_function_error:
         with suppress(errors.CoordError):
-            for key in turn_keys(run.headers):
-                parking.unpark(task, key)
+            for queue in turn_queues(run.headers):
+                parking.unpark(task, queue)
 
-    is_for_outage = isinstance(outcome.value, CoordUnavailable) and task._coord_link.contact().is_lost
+    is_for_outage = isinstance(outcome.value, CoordUnavailable) and task.app.coord_link.contact().is_lost
     first_s = REQUEUE_IN_OUTAGE_S_MIN if is_for_outage else REQUEUE_S_MIN
     backoff_s = min(REQUEUE_S_MAX, first_s * 2 ** min(attempt - 1, 10))
     countdown = backoff_s * random.uniform(1, 1.5)
@@ -191,7 +192,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     waits_for_release = _is_end_reported(run) or id_in_release is not None
     try:
         interruptions.on_end(run, state, result)
-        run.remove_fence()  # the task's code has ended, and the next steps can take long in an outage
+        run.unwatch_lease()  # the task's code has ended, and the next steps can take long in an outage
         abandon_reservation(run)  # only a run that never started still has a reservation
         if is_finished:
             _prevent_copies(run, id_to_record)
@@ -201,7 +202,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
 
     if not will_be_redelivered:
         acknowledge(run)
-    if state is None or run.is_call:
+    if state is None or run.is_inline:
         return
     if state in states.READY_STATES:
         replies.forward(run.task, run.task_id, state, result, run.request.reply_to)
@@ -209,7 +210,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
 
 def _is_exiting(run: Run, state: str | None) -> bool:
     """Whether the run ends because its process is exiting."""
-    return state is None and not run.is_call
+    return state is None and not run.is_inline
 
 
 def _will_be_redelivered(run: Run, state: str | None) -> bool:
@@ -233,7 +234,7 @@ def _cooldown_after(run: Run, state: str | None) -> float:
         return 0
     if state in (states.RETRY, states.REJECTED):  # the next attempt must not wait for the cooldown
         return 0
-    return run.options._cooldown_s
+    return run.options.rules.cooldown_s
 
 
 def _is_end_reported(run: Run) -> bool:
@@ -245,7 +246,7 @@ def acknowledge(run: Run) -> None:
     """Acknowledge the task's message, if that was deferred until now."""
     delivery = vars(run.request).pop(DELIVERY, None)  # so that it is acknowledged only once
     if delivery:
-        run.task._coord_link.connection().acknowledge(delivery)
+        run.task.app.coord_link.connection().acknowledge(delivery)
 
 
 def withdraw_reservation(run: Run) -> None:
@@ -254,7 +255,7 @@ def withdraw_reservation(run: Run) -> None:
     if reservation is None:
         return
 
-    link = run.task._coord_link
+    link = run.task.app.coord_link
     message_id = run.id_of_copies
     if message_id is not None and is_resent_id(message_id):
         withdraw_for_message(link, reservation.path, message_id)
@@ -269,10 +270,10 @@ def abandon_reservation(run: Run) -> None:
     reservation, run.reservation = run.reservation, None
     window, run.window = run.window, None
     if window is not None:
-        close_window = partial(windows.close, run.task._coord_link, window, run.task_id, message_id_of(run.request))
+        close_window = partial(windows.close, run.task.app.coord_link, window, run.task_id, message_id_of(run.request))
         now_or_later(window.path, close_window)
     if reservation is not None:
-        abandon(run.task._coord_link, reservation, run.id_of_copies or message_id_of(run.request))
+        abandon(run.task.app.coord_link, reservation, run.id_of_copies or message_id_of(run.request))
 
 
 def release_at_start(run: Run) -> None:
@@ -282,7 +283,7 @@ def release_at_start(run: Run) -> None:
 
     # With `acks_late`, do not record the run yet: the message has to run again if this process dies.
     message_id = None if run.task.acks_late else run.id_of_copies
-    release_locks(run, message_id, cooldown=run.options._cooldown_s, only_own=True)
+    release_locks(run, message_id, cooldown=run.options.rules.cooldown_s, only_own=True)
     if message_id is not None:
         run.id_of_copies = None
         run.parked_header = None
@@ -317,7 +318,7 @@ def release_locks(
         served = None
 
     if not kept:
-        run.remove_fence()
+        run.unwatch_lease()
     if released:
         _send_release(run, released, message_id, cooldown=cooldown, served=served, wait=wait)
 
@@ -345,14 +346,14 @@ def _send_release(
 
 def _wait_s(run: Run) -> float:
     """Return how long to wait for a request that the client keeps sending.  Plain tasks or a shutdown need the process."""
-    link = run.task._coord_link
+    link = run.task.app.coord_link
     return link.contact().left_s(link.settings.wait_s)
 
 
 def _place_in_limits(run: Run, part: Part) -> int:
     """The first lock in `limits` is released last, which keeps the order of the tasks that wait for it."""
     for place, limit in enumerate(run.options.limits):
-        if f"{part.grant.path}/".startswith(f"{limit._root}/"):
+        if f"{part.grant.path}/".startswith(f"{root_of(limit)}/"):
             return place
     return 0
 
@@ -373,7 +374,7 @@ def _message_id_to_record(run: Run) -> str | None:
     if not run.task.acks_late:
         return None
     # The broker may have redelivered an `acks_late` task while it ran.  With a cooldown, such a copy would wait and then run, too.
-    if run.options._cooldown_s or is_delivered_again(run.task):
+    if run.options.rules.cooldown_s or is_delivered_again(run.task):
         return message_id_of(run.request)
     return None
 
@@ -394,14 +395,14 @@ def _prevent_copies(run: Run, message_id: str | None) -> None:
 
     try:
         if message_id is not None:
-            record_run(run.task, run.task._coord_link.client(), message_id)
-        if may_be_parked and not run.is_call:
-            keys = turn_keys(run.headers) if has_waited else _keys_of_copies(run)
-            for key in keys:
-                with suppress(errors.OutcomeUnknown), WaitLimit(run.task._coord_link.settings.cluster, _wait_s(run)):
-                    parking.unpark(run.task, key)
+            record_run(run.task, run.task.app.coord_link.client(), message_id)
+        if may_be_parked and not run.is_inline:
+            queues = turn_queues(run.headers) if has_waited else _queues_of_copies(run)
+            for queue in queues:
+                with suppress(errors.OutcomeUnknown), WaitLimit(run.task.app.coord_link.settings.cluster, _wait_s(run)):
+                    parking.unpark(run.task, queue)
         if run.id_of_copies == run.task_id:  # a second beat may have published a copy, and reserved the key again
-            withdraw_for_message(run.task._coord_link, reservation_path(run.task.name, run.key), run.task_id)
+            withdraw_for_message(run.task.app.coord_link, reservation_path(run.task.name, run.key), run.task_id)
     except errors.CoordError as error:
         logger.warning("task %s[%s] may run twice: %s", run.task.name, run.task_id, error)
 
@@ -413,12 +414,12 @@ def _may_be_parked(run: Run) -> bool:
     return run.task.acks_late or run.may_have_run_before
 
 
-def _keys_of_copies(run: Run) -> list[str]:
-    """Return the keys under which a copy of the message may wait."""
-    keys = []
+def _queues_of_copies(run: Run) -> list[str]:
+    """Return the waiting queues in which a copy of the message may wait."""
+    queues = []
     if run.takes_lock:
-        keys.append(run.lock_path)
+        queues.append(run.lock_path)
     is_unlocked = run.has_started and run.lock is None
     if is_unlocked and run.demand.needs:  # with no lock to wait for, a copy waits like a new call
-        keys.append(run.demand.key)
-    return keys
+        queues.append(run.demand.waiting_queue)
+    return queues

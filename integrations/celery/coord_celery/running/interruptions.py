@@ -35,7 +35,7 @@ _run_counter = itertools.count()
 
 def mark_programs(run: Run) -> None:
     """Give a run that starts its mark, if `coord_kill_programs` applies to it."""
-    if run.is_call and threading.current_thread() is not threading.main_thread():
+    if run.is_inline and threading.current_thread() is not threading.main_thread():
         return  # its mark would also go to the programs of the other threads
     run.marked_slot = _set_mark(run.connection)
 
@@ -99,7 +99,7 @@ def _call_stoppable(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> 
 
 def record_progress(run: Run, progress: Progress) -> None:
     """The run has done what must not happen twice.  Only the first call counts."""
-    if run.is_call or not run.has_started:
+    if run.is_inline or not run.has_started:
         return
     close_entered()
     if run.stoppable is not None:  # another thread may work for the run
@@ -110,7 +110,7 @@ def record_progress(run: Run, progress: Progress) -> None:
 
 def forget_progress(task: Guarded) -> None:
     """This process is about to handle a message of the task."""
-    connection = task._coord_link.open_connection
+    connection = task.app.coord_link.open_connection
     if isinstance(connection, PoolChildConnection):
         connection.slot().set_progress(Progress.NONE)
 
@@ -131,7 +131,7 @@ def _is_cut_short(run: Run, state: str | None, result: object) -> bool:
         return True
     if state == states.FAILURE and _matches(result, _INTERRUPTIONS):
         return True
-    if run.is_call:  # the current exception may be one that its caller is handling
+    if run.is_inline:  # the current exception may be one that its caller is handling
         return False
     return _matches(sys.exception(), _INTERRUPTIONS)
 

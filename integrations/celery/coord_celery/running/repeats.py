@@ -80,7 +80,7 @@ def repeat(task: Task, request: Any, stop: Stop, give_back: Callable[[], object]
 def _is_repeated(task: Task, request: Any, stop: Stop) -> bool:
     if not stop.is_session_lost or stop.has_result:
         return False
-    if not task.coord_options._calls_are_duplicates or task.max_retries == 0:
+    if not task.coord_options.rules.calls_are_duplicates or task.max_retries == 0:
         return False
     return repeats_of(request.headers) < REPEATS_MAX
 
@@ -106,7 +106,7 @@ def _message_of_repeat(task: Task, request: Any) -> TaskMessage:
     headers = {name: value for name, value in message.headers.items() if name not in ADMISSION_HEADERS}
     headers[ATTEMPT_HEADER] = 1
     headers[REPEATS_HEADER] = repeats_of(request.headers) + 1
-    if task.coord_options._is_over_at_start and not task.acks_late:
+    if task.coord_options.rules.is_over_at_start and not task.acks_late:
         headers[MESSAGE_ID_HEADER] = random_id()
     return TaskMessage(message.body, headers, message.options)
 

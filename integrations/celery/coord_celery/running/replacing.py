@@ -40,7 +40,7 @@ def check(run: Run) -> Outcome | None:
     if condition is None or own is None:
         return None
 
-    stored = run.task._coord_link.client().value(own.path).get()
+    stored = run.task.app.coord_link.client().value(own.path).get()
     if stored is None:
         return _check_without_reservation(run, own, condition)
     newest = QueuedTask.decode(stored.value)
@@ -73,7 +73,7 @@ def _check_without_reservation(run: Run, own: Reservation, condition: Condition)
     if own.version == 0 or not _may_have_started(run):
         return _drop_unless_overdue(run, condition)
 
-    newest = newest_call.read(run.task._coord_link.client(), own.path)
+    newest = newest_call.read(run.task.app.coord_link.client(), own.path)
     if newest.version > own.version:
         return _drop_message(run, newest.task_id)
     if newest.version == own.version and newest.is_interrupted:
@@ -108,17 +108,17 @@ def _is_held_by_newer_call(run: Run, recorded: NewestCall) -> bool:
     holder = _holder(run)
     if holder is None or holder.label == run.task_id:
         return False
-    return run.task._coord_link.settings.project.is_same(Project.of_owner(holder))  # other programs can take the lock, too
+    return run.task.app.coord_link.settings.project.is_same(Project.of_owner(holder))  # other programs can take the lock, too
 
 
 def _record_interrupted(run: Run, own: Reservation, condition: Condition) -> None:
     call = NewestCall(run.task_id, own.version, condition.until, is_interrupted=True)
-    newest_call.record(run.task._coord_link.client(), own.path, call)
+    newest_call.record(run.task.app.coord_link.client(), own.path, call)
 
 
 def _record_if_replacing(run: Run, own: Reservation, queued: QueuedTask) -> None:
     """Record the run's call if it has replaced a queued call, or an interrupted one.  `queued`: the key's reservation."""
-    client = run.task._coord_link.client()
+    client = run.task.app.coord_link.client()
     has_replaced_queued = 0 < queued.oldest < own.version
     if has_replaced_queued or newest_call.read(client, own.path).is_interrupted:
         newest_call.record(client, own.path, NewestCall(run.task_id, own.version, queued.needed_until))
@@ -126,10 +126,10 @@ def _record_if_replacing(run: Run, own: Reservation, queued: QueuedTask) -> None
 
 def _let_newest_run(run: Run, reservation: Reservation, newest: QueuedTask) -> None:
     """Give the turn to the newest call if it is sent and due, no call has the turn, and nothing runs."""
-    if newest.turn or newest.instead_of:
+    if newest.runs_from or newest.instead_of:
         return
     if newest.due <= time.time() and _holder_task_id(run) is None:
-        _write_reservation(run, reservation, replace(newest, turn=reservation.version))
+        _write_reservation(run, reservation, replace(newest, runs_from=reservation.version))
 
 
 def check_at_start(run: Run) -> Outcome | None:
@@ -140,11 +140,11 @@ def check_at_start(run: Run) -> Outcome | None:
     if (outcome := _claim_start(run, own)) is not None:
         return outcome
 
-    client = run.task._coord_link.client()
+    client = run.task.app.coord_link.client()
     newest = newest_call.read(client, own.path)
     if run.is_repeat and newest.version > own.version > 0:
         return _drop_message(run, newest.task_id)
-    if run.options._locks and newest.version < own.version:
+    if run.options.rules.locks and newest.version < own.version:
         newest_call.record(client, own.path, NewestCall(run.task_id, own.version))
     return None
 
@@ -152,7 +152,7 @@ def check_at_start(run: Run) -> Outcome | None:
 def _claim_start(run: Run, own: Reservation) -> Outcome | None:
     """Write into the reservation that this message starts, or return the outcome if a newer one has started."""
     while True:  # repeated if the reservation changes between the read and the write
-        stored = run.task._coord_link.client().value(own.path).get()
+        stored = run.task.app.coord_link.client().value(own.path).get()
         if stored is None:
             return _drop_if_replaced(run)
         newest = QueuedTask.decode(stored.value)
@@ -162,7 +162,7 @@ def _claim_start(run: Run, own: Reservation) -> Outcome | None:
         if newest.is_of(run.task_id, message_id_of(run.request)):
             _record_if_replacing(run, own, newest)
             # No grant has deleted the reservation.  Do it here: a call that takes it over now would give it back if it fails.
-            if not run.task._coord_link.client().value(own.path).delete(expected=stored.version):
+            if not run.task.app.coord_link.client().value(own.path).delete(expected=stored.version):
                 continue
             run.reservation = None
             return None
@@ -172,7 +172,7 @@ def _claim_start(run: Run, own: Reservation) -> Outcome | None:
         _record_if_replacing(run, own, newest)
         if run.task_id in newest.instead_of:
             newest = newest.instead_of_any()
-        newest = replace(newest, oldest=own.version + 1, turn=0)
+        newest = replace(newest, oldest=own.version + 1, runs_from=0)
         if _write_reservation(run, Reservation(own.path, stored.version), newest):
             return None
 
@@ -190,8 +190,8 @@ def _may_run_although_replaced(run: Run, own: Reservation, newest: QueuedTask) -
     if is_older and newest.is_retry:
         return True
 
-    has_turn = 0 < newest.turn <= own.version
-    if has_turn:
+    runs_anyway = 0 < newest.runs_from <= own.version
+    if runs_anyway:
         return True
     return _may_expire_first(run, newest) or _may_never_run(run, newest)
 
@@ -203,7 +203,7 @@ def _may_never_run(run: Run, newest: QueuedTask) -> bool:
     if 0 < newest.expires <= time.time():
         return True
     last_sent_id = newest.instead_of[-1] if newest.instead_of else newest.task_id
-    return is_revoked(run.task._coord_link.client(), last_sent_id)
+    return is_revoked(run.task.app.coord_link.client(), last_sent_id)
 
 
 def _may_expire_first(run: Run, newest: QueuedTask) -> bool:
@@ -223,7 +223,7 @@ def _holder(run: Run) -> Owner | None:
     """Return the owner that has the run's lock, or whose cooldown keeps it closed."""
     if not run.takes_lock:
         return None
-    lock = run.task._coord_link.client().lock(run.lock_path, label="")
+    lock = run.task.app.coord_link.client().lock(run.lock_path, label="")
     holder = lock.holder() or lock.closure()
     if holder is None:
         return None
@@ -231,7 +231,7 @@ def _holder(run: Run) -> Owner | None:
 
 
 def _write_reservation(run: Run, reservation: Reservation, queued: QueuedTask) -> bool:
-    value = run.task._coord_link.client().value(reservation.path)
+    value = run.task.app.coord_link.client().value(reservation.path)
     return value.compare_and_set(reservation.version, queued.encode(), ttl=max(1.0, queued.ttl())) is not None
 
 

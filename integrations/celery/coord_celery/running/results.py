@@ -55,7 +55,7 @@ def store_started(run: Run) -> None:
     """Store STARTED if Celery would do that."""
     task = run.task
     request = run.request
-    if not task.tracks_started or run.is_call:
+    if not task.tracks_started or run.is_inline:
         return
     if not ignores_result(task, request):
         task.backend.store_result(request.id, {"pid": os.getpid(), "hostname": request.hostname}, states.STARTED, request=request)
@@ -99,7 +99,7 @@ def _awaited_key(run: Run, outcome: Outcome) -> str:
 
 def without_overwriting(run: Run, outcome: Outcome) -> Outcome:
     """Return the outcome of a message that does not run, or drop it if Celery would store that over a real state."""
-    if run.is_call or outcome.action not in (Action.RETURN, Action.FAIL):
+    if run.is_inline or outcome.action not in (Action.RETURN, Action.FAIL):
         return outcome
 
     is_needed = outcome.action is Action.FAIL or has_followers(run.request)
@@ -112,7 +112,7 @@ def without_overwriting(run: Run, outcome: Outcome) -> Outcome:
 
 def is_queued(run: Run, task_id: str) -> bool:
     """Whether the task with this id has reserved the key of the run."""
-    stored = run.task._coord_link.client().value(reservation_path(run.task.name, run.key)).get()
+    stored = run.task.app.coord_link.client().value(reservation_path(run.task.name, run.key)).get()
     if stored is None:
         return False
     queued = QueuedTask.decode(stored.value)

@@ -1,6 +1,6 @@
 """Takes the permits of a run again that goes on after the loss of its worker's session (ADR 137).
 
-Such a run holds only permits that leave room for others, and perhaps the lock of its message (`Run.choose_fence`).  When its
+Such a run holds only permits that leave room for others, and perhaps the lock of its message (`Run.choose_loss_policy`).  When its
 session is lost, a thread waits for the worker's next one, and sends `Retake`.  The new grants replace those in `Run.held`.  Until
 then, the worker does not close the lost session, so no waiting task gets the permits (`worker/lost_sessions.py`).
 
@@ -20,7 +20,7 @@ from contextlib import suppress
 
 from coord_celery.cluster.link import PoolChildConnection
 from coord_celery.messages.headers import RECEIVED
-from coord_celery.pool.shared_state import LeaseFence, StopCause
+from coord_celery.pool.shared_state import LossPolicy, StopCause
 from coord_celery.running.run_state import Run
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.worker.session import WorkerSession
@@ -44,10 +44,10 @@ _REASONS = {
 
 def start(run: Run) -> None:
     """Let a run go on after the loss of its session if it may.  Call it before the body, when the run holds all that it keeps."""
-    if not run.fence:
+    if not run.loss_policy:
         return
-    run.choose_fence()
-    if run.fence is not LeaseFence.RETAKE or not run.held:
+    run.choose_loss_policy()
+    if run.loss_policy is not LossPolicy.RETAKE or not run.held:
         return
     assert isinstance(run.connection, PoolChildConnection | WorkerSession)
     run.started_with = run.token
@@ -146,18 +146,18 @@ class _Retaker:
                 own_lock = path
             else:
                 permits.append(HeldPermits(path, needs[path].amount, needs[path].limit, part.grant.token))
-        checks_label = run.options._locks and self._may_have_copies()
+        checks_label = run.options.rules.locks and self._may_have_copies()
         return Jobs(client).retake(Retake(NO_OWNER, tuple(permits), lost, own_lock, checks_label), run.task_id)
 
     def _may_have_copies(self) -> bool:
         """Whether the broker may have delivered the message again.  Otherwise a holder with the task's id is another message."""
         run = self._run
         received_at = run.request.get(RECEIVED)
-        if run.is_call or received_at is None:
+        if run.is_inline or received_at is None:
             return False
         if run.task.acks_late or run.may_have_run_before:
             return True
-        return run.task._coord_link.renewals().has_lapsed_since(received_at)
+        return run.task.app.coord_link.renewals().has_lapsed_since(received_at)
 
     def _use_answer(self, answer: list[Part] | Blocked, former: list[Part]) -> None:
         run = self._run

@@ -10,10 +10,11 @@ from typing import Any, ClassVar, Protocol, Self
 
 from coord_celery.cluster.link import AppLink, ProcessConnection, ProducerConnection
 from coord_celery.cluster.paths import KEY_BYTES_MAX, is_lock_of, parked_id
-from coord_celery.definition.call_key import Keyed, PassedOn, arguments_for_key, as_received, key_of_call
+from coord_celery.definition.call_key import Keyed, KeyInternals, PassedOn, arguments_for_key, as_received, key_of_call
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.needs import Demand, Use, demand_of
-from coord_celery.definition.options import Call, GuardOptions
+from coord_celery.definition.options import GuardOptions
+from coord_celery.definition.rules import Call
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.messages.copies import can_have_copies, may_have_lost_connection, message_id_to_run, message_lock_path
@@ -26,9 +27,9 @@ from coord_celery.messages.headers import (
     message_id_of,
     repeats_of,
 )
-from coord_celery.messages.stamps import WorkflowRun, stamp_in
+from coord_celery.messages.stamps import WorkflowExecution, stamp_in
 from coord_celery.messages.task_message import queue_of
-from coord_celery.pool.shared_state import LeaseFence, Slot, StopCause
+from coord_celery.pool.shared_state import LossPolicy, Slot, StopCause
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.reservations.call_time import CallTime
 from coord_celery.running.decide import RUN, Action, Outcome
@@ -40,8 +41,8 @@ from coord_core.protocol.locks import LockBroken
 
 logger = logging.getLogger("coord.celery")
 
-_FENCES = {"abort": LeaseFence.ABORT, "raise": LeaseFence.RAISE, "ignore": LeaseFence.NONE}
-_UNKNOWN = Demand(needs=(), key="", ordered=False, grace_ms=0)
+_LOSS_POLICIES = {"abort": LossPolicy.ABORT, "raise": LossPolicy.RAISE, "ignore": LossPolicy.NONE}
+_UNKNOWN = Demand(needs=(), waiting_queue="", ordered=False, grace_ms=0)
 
 
 class ClassTraits(Protocol):
@@ -57,23 +58,35 @@ class ClassTraits(Protocol):
     def inner_call_is_of_app(self) -> bool: ...
 
 
+class TaskInternals(KeyInternals, Protocol):
+    """What runs use of `tasks.internals.Internals`."""
+
+    @property
+    def traits(self) -> ClassTraits: ...
+    def limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None: ...
+    def limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int: ...
+    def with_models[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any) -> T: ...
+
+
+class LinkedApp(Protocol):
+    """A Celery app that has the plugin."""
+
+    coord_link: AppLink
+
+    def __getattr__(self, name: str) -> Any: ...
+
+
 class Guarded(Keyed, Protocol):
     """The type of `GuardedTask` for the modules that it imports."""
 
     @property
+    def app(self) -> LinkedApp: ...
+    @property
     def coord_options(self) -> GuardOptions: ...
     @property
-    def _coord_link(self) -> AppLink: ...
-    @property
-    def _coord_class(self) -> ClassTraits: ...
+    def coord_internals(self) -> TaskInternals: ...
     @property
     def tracks_started(self) -> bool: ...
-    @property
-    def _own_run(self) -> Run | None: ...
-    def _of_run(self, run: Run | None) -> Self: ...
-    def _coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None: ...
-    def _coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int: ...
-    def _coord_with_models[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any) -> T: ...
 
 
 class Phase(Enum):
@@ -121,8 +134,8 @@ class Run:
     #: Set once the run may have changed something in the cluster.
     connection: ProcessConnection | None = None
     #: How this run is stopped when the lease ends, as written to the shared state.  None: it neither holds nor requests a lock.
-    fence: LeaseFence | None = None
-    #: The object through which the pools without processes stop this run.  It stays when the fence is removed.
+    loss_policy: LossPolicy | None = None
+    #: The object through which the pools without processes stop this run.  It stays when the loss policy is removed.
     stoppable: Stoppable | None = None
     #: The task's hook, with its arguments.
     before_start: Callable[[], object] | None = None
@@ -147,7 +160,7 @@ class Run:
     end_retaking: Callable[[], None] | None = None
     #: Why `stop` was called.
     stop_reason: str = ""
-    #: Stops the run at once, on any thread.  None: it has no fence, or its pool cannot do that.
+    #: Stops the run at once, on any thread.  None: it has no loss policy, or its pool cannot do that.
     _enforce: Callable[..., None] | None = field(default=None, init=False)
     #: Unregisters the callback `_on_lock_broken`.
     _stop_listening: Callable[[], None] | None = field(default=None, init=False)
@@ -160,7 +173,7 @@ class Run:
     def of_request(cls, task: Guarded, task_id: str) -> Self:
         """Return the run of the task's current request, with all that its message has in the cluster."""
         run = cls(task, task_id, call=((), {}))
-        if run.is_call:
+        if run.is_inline:
             return run
 
         run.reservation = Reservation.from_headers(run.headers)
@@ -182,23 +195,23 @@ class Run:
         options = self.options
         delivery_info = self.request.delivery_info or {}
         call = arguments_for_key(task, *self.call, self.request)
-        self.key = key_of_call(task, *call) if self.is_call else task._key_of_run(*call)
+        self.key = key_of_call(task, *call) if self.is_inline else task.coord_internals.key_of_run(*call)
 
         uses = [self._use_of(each) for each in options.limits]
         route = queue_of(task.app, delivery_info) or delivery_info.get("routing_key")
-        limit = self._value_of("limit", options._limit_of)
-        rate = self._value_of("rate_limit", options._rate_of)
+        limit = self._value_of("limit", options.rules.limit_of)
+        rate = self._value_of("rate_limit", options.rules.rate_of)
         self.demand = demand_of(options, task.name, self.key, limit, uses, str(route), rate=rate)
 
     def _value_of[T](self, option: str, evaluate: Callable[[Call], T]) -> T:
         """Return the value of an option for this call.  Only a function needs the models, whose validation takes time."""
         if not callable(getattr(self.options, option, None)):
             return evaluate(self.call)
-        return self.task._coord_with_models(lambda args, kwargs: evaluate((args, kwargs)), *self.call)
+        return self.task.coord_internals.with_models(lambda args, kwargs: evaluate((args, kwargs)), *self.call)
 
     def _use_of(self, limit: Limit) -> Use:
-        key = self._apply(self.task._coord_limit_key, limit)
-        cost = self._apply(self.task._coord_limit_cost, limit)
+        key = self._apply(self.task.coord_internals.limit_key, limit)
+        cost = self._apply(self.task.coord_internals.limit_cost, limit)
         return Use(limit, key, cost)
 
     def _apply[T](self, function: Callable[[Limit, Any, Any], T], limit: Limit) -> T:
@@ -207,7 +220,7 @@ class Run:
         passed_on = PassedOn(args), kwargs
         sent = passed_on if self.request.called_directly else (self.request.args, self.request.kwargs)
         try:
-            if self.is_call and limit.key:
+            if self.is_inline and limit.key:
                 return function(limit, *as_received(self.task, *sent))
             return function(limit, *sent)
         except Exception:  # noqa: BLE001 - of the user's function: it is raised again if these arguments are no better
@@ -237,7 +250,7 @@ class Run:
         return self.stoppable is not None and self.stoppable.is_stopping
 
     @property
-    def is_call(self) -> bool:
+    def is_inline(self) -> bool:
         """Whether this is a direct or eager call: its caller waits for the result, and no broker has a message."""
         return bool(self.request.called_directly or self.request.is_eager)
 
@@ -254,7 +267,7 @@ class Run:
         if self.outcome.action is not Action.FAIL:
             return False
         has_no_key = self.demand is _UNKNOWN and self.connection is None
-        return has_no_key and not self.task._coord_class.has_functions
+        return has_no_key and not self.task.coord_internals.traits.has_functions
 
     @property
     def has_returned(self) -> bool:
@@ -300,16 +313,16 @@ class Run:
     @property
     def takes_lock(self) -> bool:
         """Whether this run takes a lock or a permit.  If its task has none, a lock of the message keeps copies apart."""
-        if self.options._locks or self.may_have_run_before:
+        if self.options.rules.locks or self.may_have_run_before:
             return True
-        return bool(self.options.limits) and not self.is_call
+        return bool(self.options.limits) and not self.is_inline
 
     @property
     def lock_path(self) -> str:
-        if self.options._locks and self.demand.needs:
+        if self.options.rules.locks and self.demand.needs:
             return self.demand.needs[0].path
-        if self.options._locks or not self.takes_lock:
-            return self.options._gate_path(self.task.name, self.key)
+        if self.options.rules.locks or not self.takes_lock:
+            return self.options.rules.gate_path(self.task.name, self.key)
         message_id = self.id_of_copies or message_id_of(self.request)
         if not message_id:
             message_id = parked_id(self.task_id, retries=0, replacements=0)
@@ -322,7 +335,7 @@ class Run:
 
     def is_own(self, need: Need) -> bool:
         """Whether the need is the lock or the permit of the run's own key, and not a shared limit."""
-        return self.options._locks and need.path == self.lock_path
+        return self.options.rules.locks and need.path == self.lock_path
 
     def name_of(self, path: str) -> str:
         """Return what people call the lock or limit at a path: the run's key if it is the task's own."""
@@ -352,7 +365,7 @@ class Run:
         if checked_id is None:
             return None
 
-        message_id = message_id_to_run(self.task, self.task._coord_link.client(), checked_id)
+        message_id = message_id_to_run(self.task, self.task.app.coord_link.client(), checked_id)
         if message_id is None:
             self.id_of_copies = None  # the copy that ran has already recorded the message as done
             return Outcome(Action.DROP, reason="a copy of its message has run")
@@ -369,7 +382,7 @@ class Run:
             for grant in grants:
                 self._check_grant(grant)
             if stamp := stamp_in(vars(self.request)):
-                WorkflowRun.parse(stamp).check(self.task._coord_link.client())
+                WorkflowExecution.parse(stamp).check(self.task.app.coord_link.client())
         except LockLost, CoordUnavailable:
             raise
         except errors.RetryableError as error:
@@ -379,7 +392,7 @@ class Run:
 
     def _check_grant(self, grant: Grant) -> None:
         """For a run that goes on in an outage, only an operator's action is an error."""
-        if self.fence is not LeaseFence.RETAKE:
+        if self.loss_policy is not LossPolicy.RETAKE:
             grant.check()
             return
         if self.stop_reason:
@@ -392,43 +405,43 @@ class Run:
             if grant.is_held_locally() or grant.broken() is not None:
                 raise
 
-    def add_fence(self) -> None:
+    def watch_lease(self) -> None:
         """Have this run stopped when the lease ends, as `on_lost` says, unless it needs only rates.  Call it before the request."""
-        if self.fence or all(need.kind == RATE for need in self.demand.needs):
+        if self.loss_policy or all(need.kind == RATE for need in self.demand.needs):
             return
 
-        self.connection = self.task._coord_link.connection()
-        jobs = Jobs(self.task._coord_link.client())  # a fence applies to the session that the process is attached to
-        self._set_fence(self._fence_for(self.demand.needs, jobs), jobs)
+        self.connection = self.task.app.coord_link.connection()
+        jobs = Jobs(self.task.app.coord_link.client())  # a loss policy applies to the session that the process is attached to
+        self._set_loss_policy(self._loss_policy_for(self.demand.needs, jobs), jobs)
 
-    def choose_fence(self) -> None:
-        """Before the body: change the fence if the run has released its own lock, or has learned more about the cluster."""
+    def choose_loss_policy(self) -> None:
+        """Before the body: change the loss policy if the run has released its own lock, or has learned more about the cluster."""
         parts = self.held or self.borrowed
         if not parts:
             return
         jobs = Jobs.of(parts[0])
         paths = {grant.path for grant in self.grants}
-        fence = self._fence_for([need for need in self.demand.needs if need.path in paths], jobs)
-        if fence is not self.fence:
-            self.remove_fence()
-            self._set_fence(fence, jobs)
+        loss_policy = self._loss_policy_for([need for need in self.demand.needs if need.path in paths], jobs)
+        if loss_policy is not self.loss_policy:
+            self.unwatch_lease()
+            self._set_loss_policy(loss_policy, jobs)
 
-    def _fence_for(self, needs: Sequence[Need], jobs: Jobs) -> LeaseFence:
+    def _loss_policy_for(self, needs: Sequence[Need], jobs: Jobs) -> LossPolicy:
         """By default, a run goes on if each of its needs leaves room for other runs.  The lock of its message is no need."""
         if self.options.on_lost is not None:
-            return _FENCES[self.options.on_lost]
+            return _LOSS_POLICIES[self.options.on_lost]
         held = [need for need in needs if need.kind != RATE]
         if not held or not all(need.kind == PERMITS and need.amount < need.limit for need in held):
-            return LeaseFence.ABORT
+            return LossPolicy.ABORT
         if isinstance(self.connection, ProducerConnection) or not jobs.can_retake:
-            return LeaseFence.ABORT
-        return LeaseFence.RETAKE
+            return LossPolicy.ABORT
+        return LossPolicy.RETAKE
 
-    def _set_fence(self, fence: LeaseFence, jobs: Jobs) -> None:
+    def _set_loss_policy(self, loss_policy: LossPolicy, jobs: Jobs) -> None:
         assert self.connection is not None
-        self.fence = fence
-        self.stoppable = Stoppable(self.task, self.task_id, self.key, fence, needs_session=fence.stops_at_lease_end)
-        self._enforce = self.connection.add_fence(fence, self.stoppable)
+        self.loss_policy = loss_policy
+        self.stoppable = Stoppable(self.task, self.task_id, self.key, loss_policy, needs_session=loss_policy.stops_at_lease_end)
+        self._enforce = self.connection.watch_lease(loss_policy, self.stoppable)
         self.listen_for_breaks(jobs.session)
 
     def listen_for_breaks(self, session: SessionView) -> None:
@@ -444,19 +457,19 @@ class Run:
             self.stop(broken.describe())
 
     def stop(self, reason: str, cause: StopCause = StopCause.LOCK_TAKEN) -> None:
-        """Stop the run as its fence says.  Any thread may call it."""
+        """Stop the run as its loss policy says.  Any thread may call it."""
         self.stop_reason = reason
-        if self.fence and self._enforce is not None:
+        if self.loss_policy and self._enforce is not None:
             logger.error("Task %s[%s] is stopped: %s", self.task.name, self.task_id, reason)
             self._enforce(cause=cause)
 
-    def remove_fence(self) -> None:
+    def unwatch_lease(self) -> None:
         """Let this run continue when the lease ends."""
-        fence, self.fence = self.fence, None
+        loss_policy, self.loss_policy = self.loss_policy, None
         if self._stop_listening is not None:
             self._stop_listening()
-        if self.connection is not None and self.stoppable is not None and fence is not None:
-            self.connection.remove_fence(fence, self.stoppable)
+        if self.connection is not None and self.stoppable is not None and loss_policy is not None:
+            self.connection.unwatch_lease(loss_policy, self.stoppable)
 
 
 class RunStack(threading.local):

@@ -37,7 +37,7 @@ from coord_celery.definition.call_key import PassedOn, key_of_call
 from coord_celery.definition.stacked import name_of_guarded_body
 from coord_celery.errors import LockLost
 from coord_celery.messages.headers import OBSERVED
-from coord_celery.pool.shared_state import LeaseFence, Progress
+from coord_celery.pool.shared_state import LossPolicy, Progress
 from coord_celery.pool.stoppable import Stopped
 from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.pool.watchdog import LOST_SIGNAL
@@ -73,6 +73,19 @@ def current(task: Guarded) -> Run | None:
         if run.task.name == task.name:
             return run
     return None
+
+
+def own_run(task: Guarded) -> Run | None:
+    """Return the run of `task` in this thread, or the run that this `self` belongs to."""
+    return current(task) or getattr(task, "coord_run", None)
+
+
+def self_of_run(task: Guarded, run: Run | None) -> Guarded:
+    """Return the `self` for the body of one run.  It shares all attributes with the task, also those that the body sets."""
+    own_self: Guarded = object.__new__(type(task))
+    object.__setattr__(own_self, "__dict__", task.__dict__)
+    object.__setattr__(own_self, "coord_run", run)
+    return own_self
 
 
 def current_or_fail(task: Guarded) -> Run | None:
@@ -141,7 +154,7 @@ def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object])
     run = _new_run(task, request.id)
     run.before_start = hook
     run.call = request.args, request.kwargs
-    if task._coord_class.starts_before_call and not _needs_context(run):
+    if task.coord_internals.traits.starts_before_call and not _needs_context(run):
         _start_run(run)
         if run.outcome.action not in (Action.RUN, Action.RETURN):
             run.outcome.get()  # raises `Ignore` or the error, so Celery does not call the body
@@ -152,7 +165,7 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
 
     If the task does not run, returns or raises what its options say.  Raises Celery's `Ignore` if it runs later.
     """
-    run = task._own_run
+    run = own_run(task)
     if is_body and run in _runs_awaiting_body:
         assert run is not None
         return _start_in_context(run, kwargs, inner)
@@ -186,7 +199,7 @@ def on_outcome_stored(task: Guarded) -> None:
 
 def on_successor_sent(task: Guarded, task_id: object) -> None:
     """The retry or the replacement of the task with this id is published."""
-    run = task._own_run
+    run = own_run(task)
     if run is not None and run.task_id == str(task_id):
         interruptions.record_progress(run, Progress.HAS_SUCCESSOR)
 
@@ -200,7 +213,7 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
         run = _new_run(task, task_id)
     if run.depth:
         return  # an eager task has replaced itself
-    if run.is_call:
+    if run.is_inline:
         _end_run(run, state, result)
         return
 
@@ -223,7 +236,7 @@ def _new_run(task: Guarded, task_id: str) -> Run:
     if _runs.late_ends is not None and not _runs.stack:
         _runs.late_ends.callback(_release_if_interrupted, run)
     _runs.push(run)
-    if run.options.on_lost == "raise" and task._coord_link.role is Role.POOL_PROCESS:
+    if run.options.on_lost == "raise" and task.app.coord_link.role is Role.POOL_PROCESS:
         _install_lost_handler()
     return run
 
@@ -248,7 +261,7 @@ def _call_directly(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guard
 
 def _is_awaited_in_other_thread(task: Guarded) -> bool:
     """Whether a run that takes its lock only when the body is called may have started this thread."""
-    if task._own_run is not None:
+    if own_run(task) is not None:
         return False
     if not _may_be_helper_thread(task):
         return False
@@ -257,7 +270,7 @@ def _is_awaited_in_other_thread(task: Guarded) -> bool:
 
 def _holds_lock_of_call(task: Guarded, args: Any, kwargs: Any) -> bool:
     """Whether the task's present run holds all that a call with these arguments needs."""
-    run = task._own_run
+    run = own_run(task)
     if run is None or run.lock not in run.held:
         return False
     if any(limit.key for limit in task.coord_options.limits):
@@ -294,7 +307,7 @@ def _needs_context(run: Run) -> bool:
     The `__call__` of the app's class wraps all tasks, so it cannot rely on a lock.  That of another class may: it is entered
     without the lock only if key and limit cannot be calculated otherwise.
     """
-    traits = run.task._coord_class
+    traits = run.task.coord_internals.traits
     if not traits.has_inner_call:
         return False
     if traits.has_functions and traits.inner_call_is_of_app:
@@ -309,7 +322,7 @@ def _needs_context(run: Run) -> bool:
 def _enter_context(run: Run, inner: Callable[[Guarded], Any]) -> Any:
     _runs_awaiting_body.add(run)
     try:
-        return inner(run.task._of_run(run))
+        return inner(self_of_run(run.task, run))
     except _NotStarted:
         pass
     finally:
@@ -324,7 +337,7 @@ def _start_in_context(run: Run, kwargs: dict[str, Any], body: Callable[[Guarded]
     if run.outcome.action is not Action.RUN:
         raise _NotStarted
     _runs_awaiting_body.discard(run)
-    return interruptions.call_body(run, body, run.task._of_run(run))
+    return interruptions.call_body(run, body, self_of_run(run.task, run))
 
 
 @contextlib.contextmanager
@@ -397,13 +410,13 @@ def _needs_admission(task: Guarded) -> bool:
     if request.called_directly:
         return False
     if request.is_eager:
-        return task._coord_link.eager
+        return task.app.coord_link.eager
     return True
 
 
 def _takes_lock_directly(task: Guarded) -> bool:
     """Whether a direct call of `task` in this thread takes the lock.  Logs a call without it in a worker, once for each task."""
-    if task._coord_link.eager:
+    if task.app.coord_link.eager:
         return True
     caller = task.app.current_worker_task
     if caller is None or caller.request.is_eager:
@@ -426,9 +439,9 @@ def _check_pool(task: Guarded, task_id: str | None) -> None:
     """Raise `ImproperlyConfigured` if the worker's pool runs the task in a thread or process where it cannot be protected."""
     if task_id in _traced and _runs.late_ends is None:  # `trace` is in another thread, which would not find the run to end it
         raise _unsupported_worker(task, "this worker's pool has a tracer that runs tasks in another thread than Celery's would")
-    if task.request.get(DELIVERY) is not None and task._coord_link.role is Role.PRODUCER:  # no worker would notice its death
+    if task.request.get(DELIVERY) is not None and task.app.coord_link.role is Role.PRODUCER:  # no worker would notice its death
         raise _unsupported_worker(task, "this worker's pool runs tasks in processes that Celery has not started")
-    if task._coord_link.is_hidden:
+    if task.app.coord_link.is_hidden:
         raise hidden_pool_error(task.name)
 
 
@@ -436,7 +449,7 @@ def _is_called_by_own_strategy(task: Guarded) -> bool:
     """Whether a worker calls the task, but neither by `before_start` nor from another task.  A Strategy may wrap Celery's."""
     if task.Strategy == Task.Strategy:
         return False
-    if task._coord_link.role is Role.PRODUCER or task.request.is_eager:
+    if task.app.coord_link.role is Role.PRODUCER or task.request.is_eager:
         return False
     if current(task) is not None:
         return False
@@ -470,8 +483,8 @@ def _install_lost_handler() -> None:
 def _raise_lost(signum: int, frame: Any) -> None:
     """Signal handler: raise `LockLost` in the task that is about to lose its lock."""
     for run in reversed(_runs.stack):
-        if run.fence is LeaseFence.RAISE:
-            run.remove_fence()
+        if run.loss_policy is LossPolicy.RAISE:
+            run.unwatch_lease()
             if any(grant.broken() is not None for grant in run.grants):
                 raise LockLost(run.key, reason="an operator has broken it")
             raise LockLost(run.key, reason="the lease is about to end")

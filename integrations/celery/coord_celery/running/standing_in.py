@@ -25,9 +25,9 @@ from coord_core.protocol.locks import LockState
 
 def silent_holder(run: Run) -> SilentHolder | None:
     """Return the run that this message stands in for.  A stored retry of an early release may still have the header."""
-    if not run.options._locks:
+    if not run.options.rules.locks:
         return None
-    if run.is_call or run.request.retries:
+    if run.is_inline or run.request.retries:
         return None
     return SilentHolder.parse(run.headers.get(STAND_IN_HEADER))
 
@@ -40,7 +40,7 @@ def check(run: Run) -> Outcome | None:
     if (dropped := run.check_copies()) is not None:
         return dropped
 
-    reads = Reads(run.task._coord_link.client())
+    reads = Reads(run.task.app.coord_link.client())
     lock = reads.lock(run.lock_path)
     if lock.holder is not None:
         holder_id = lock.holder.owner.label

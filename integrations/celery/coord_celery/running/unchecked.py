@@ -45,7 +45,7 @@ def read_call_time(run: Run) -> None:
     """Set `run.call_time` if the call may be given up for another run.  The first worker adds its own moment."""
     found = CallTime.from_headers(run.headers)
     request = run.request
-    if found is None or run.is_call or not run.options._serves_unchecked_calls:
+    if found is None or run.is_inline or not run.options.rules.serves_unchecked_calls:
         return
     if request.retries or request.callbacks or request.chain or request.chord:
         return
@@ -104,7 +104,7 @@ def _settle_reservation(run: Run) -> None:
     reservation = run.reservation
     if reservation is None or reservation.version or CONDITION_HEADER in run.headers:
         return
-    link = run.task._coord_link
+    link = run.task.app.coord_link
     message_id = message_id_of(run.request) or ""
     if not run.demand.needs:  # such a task also runs during the outage
         run.reservation = None
@@ -123,7 +123,7 @@ def _settle_reservation(run: Run) -> None:
 
 def _read_reservation(run: Run) -> tuple[str, int, QueuedTask | None]:
     """Return the path, the version and the content of this project's reservation of the run's key."""
-    link = run.task._coord_link
+    link = run.task.app.coord_link
     project = link.settings.project
     first_path = reservation_path(run.task.name, run.key)
     for path in (first_path, project_path(first_path, project.name)):
@@ -137,7 +137,7 @@ def _read_reservation(run: Run) -> tuple[str, int, QueuedTask | None]:
 def end_as_served(run: Run, server: Owner) -> Outcome | None:
     """Return the outcome of a call that the cluster has refused as served; None if it has to ask again, without its time."""
     run.call_time = None
-    if run.task._coord_link.settings.project.is_other(Project.of_owner(server)):
+    if run.task.app.coord_link.settings.project.is_other(Project.of_owner(server)):
         return None
     reason = f"it was sent without a check for duplicates, and task {server.label} has done its work"
     errbacks = run.request.errbacks
@@ -152,19 +152,19 @@ def end_as_served(run: Run, server: Owner) -> Outcome | None:
 
 
 def on_start(run: Run) -> None:
-    if run.options._serves_unchecked_calls:
+    if run.options.rules.serves_unchecked_calls:
         run.served = call_time.now()
 
 
 def after_body(run: Run) -> None:
     """The body has ended.  Nobody has its result yet, so a call that follows the result is after this moment."""
-    if run.served is not None and not run.options._is_free_while_running:
+    if run.served is not None and not run.options.rules.is_free_while_running:
         run.served = call_time.now()
 
 
 def served_by(run: Run, state: str | None) -> Moment | None:
     """Return the moment until which a run that ends has served the calls of its key; None if it has not finished."""
-    if state not in _FINISHED_STATES or run.is_call:
+    if state not in _FINISHED_STATES or run.is_inline:
         return None
     if run.was_interrupted or not run.has_returned or run.outcome.action is not Action.RUN:
         return None

@@ -1,8 +1,8 @@
 """Ends the messages that no pool process ends: revoked and expired ones, unknown tasks, and those whose process was killed.
 
-`abandon` gives up what `finish.end` would have: the reservation or window, the turn among the waiting tasks, and the ticket.
-It reads them from the message's headers, because the main process cannot calculate keys.  This is the event loop, so all calls of
-the cluster are made in the background.
+`abandon` gives up what `finish.end` would have: the reservation or window, the turn among the waiting tasks, and the arrival
+number.  It reads them from the message's headers, because the main process cannot calculate keys.  This is the event loop, so all
+calls of the cluster are made in the background.
 """
 
 from functools import partial
@@ -14,12 +14,12 @@ from celery.utils.functional import maybe_list
 
 from coord_celery.cluster import revoked
 from coord_celery.cluster.cleanup import cleanup
-from coord_celery.messages.headers import Reservation, WindowHeader, may_share_id, message_id_of, own_headers, turn_keys
+from coord_celery.messages.headers import Reservation, WindowHeader, may_share_id, message_id_of, own_headers, turn_queues
 from coord_celery.pool import arrival_order
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon_reservation
 from coord_celery.running.results import stored_state
-from coord_celery.waiting.parking import end_waits, parking_path, piece_id
+from coord_celery.waiting.parking import end_waits, parked_id_of, parking_path
 
 
 def abandon(app: Celery, fields: dict[str, Any], state: str = states.FAILURE, error: BaseException | None = None) -> None:
@@ -30,7 +30,7 @@ def abandon(app: Celery, fields: dict[str, Any], state: str = states.FAILURE, er
     request = _request_of(fields)
     headers = request.headers
     reservation = Reservation.from_headers(headers)
-    turns = turn_keys(headers)
+    turns = turn_queues(headers)
     window = WindowHeader.from_headers(headers)
     task = app.tasks.get(fields.get("task"))
     is_forwarded = False
@@ -46,8 +46,8 @@ def abandon(app: Celery, fields: dict[str, Any], state: str = states.FAILURE, er
             abandon_reservation(app.coord_link.client(), reservation, message_id_of(request))
         if window is not None:
             windows.close(app.coord_link, window, str(request.id), message_id_of(request))
-        for key in turns:
-            app.coord_link.client().parking(parking_path(app)).unpark(key, piece_id(request))
+        for queue in turns:
+            app.coord_link.client().parking(parking_path(app)).unpark(queue, parked_id_of(request))
         if is_forwarded:
             replies.forward(task, str(request.id), state, error, request.reply_to)
 

@@ -13,6 +13,7 @@ from coord_celery.events.records import in_batches
 from coord_celery.running import finish
 from coord_celery.running.admission import OUTAGE_ERRORS
 from coord_celery.running.decide import requeue
+from coord_celery.running.runner import own_run
 from coord_celery.tasks.own import OwnTask
 from coord_core import errors
 
@@ -26,7 +27,7 @@ def register(app: Celery) -> None:
 
 def store_events(self: OwnTask, packed: str) -> None:
     """Publish the events.  If the cluster cannot take them now, the call goes back to the broker."""
-    link, run = self._coord_link, self._own_run
+    link, run = self.app.coord_link, own_run(self)
     assert run is not None
     records = unpack(packed)
     if not link.settings.events_topic:

@@ -3,7 +3,13 @@
 from typing import Any
 
 from coord_celery.definition.options import SingletonOptions
+from coord_celery.tasks.internals import SingletonInternals
 from coord_celery.tasks.task import SingletonTask
+
+
+class _OwnInternals(SingletonInternals):
+    def key_of_run(self, args: Any, kwargs: Any) -> str:
+        return str(self._task.request.id)
 
 
 class OwnTask(SingletonTask):
@@ -17,6 +23,4 @@ class OwnTask(SingletonTask):
     acks_late = reject_on_worker_lost = True
     #: Do not track child tasks, or the results of all steps of a workflow would be stored with its starter's state.
     trail = False
-
-    def _key_of_run(self, args: Any, kwargs: Any) -> str:
-        return str(self.request.id)
+    _coord_internals_class = _OwnInternals

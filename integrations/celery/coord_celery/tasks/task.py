@@ -12,33 +12,17 @@ The body gets a `self` of its own for each run, so that `self.coord` refers to t
 """
 
 import asyncio
-import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, Self
+from typing import Any
 
 from celery import Celery, Task
 from celery.exceptions import Ignore
 
-from coord_celery.adapter.task import Arguments, as_sent, inherit_from_class_of_app, is_decorated
+from coord_celery.adapter.task import Arguments, inherit_from_class_of_app, is_decorated
 from coord_celery.cluster.link import AppLink
-from coord_celery.definition.call_key import (
-    KeyFunction,
-    PassedOn,
-    TenantOf,
-    call_key,
-    headers_of_run,
-    key_of_message,
-    limit_cost,
-    limit_key,
-    secrets_in_key,
-    stored_key,
-    tenant_function,
-)
 from coord_celery.definition.declaration import complete
-from coord_celery.definition.hashed_keys import hashed, warn_of_secret_names
-from coord_celery.definition.limit import Limit
 from coord_celery.definition.models import converter_of
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
@@ -50,7 +34,9 @@ from coord_celery.publishing.publish import GUARDED_OPTION, is_in_apply_async
 from coord_celery.publishing.status import StatusQuery, TaskStatus
 from coord_celery.running import ending, runner
 from coord_celery.running.run_state import Guarded, Run
+from coord_celery.running.runner import own_run, self_of_run
 from coord_celery.tasks import hooks
+from coord_celery.tasks.internals import Internals, SingletonInternals
 from coord_core.protocol.locks import LockParty
 
 _UNKNOWN: Any = object()
@@ -115,9 +101,10 @@ class Coord:
         lock = self._run.lock
         if lock is None or not lock.is_lock:
             return None
-        if not self._task.coord_options._locks:
+        if not self._task.coord_options.rules.locks:
             return None
-        return self._task._coord_link.client().lock(lock.grant.path).holder()
+        link: AppLink = self._task.app.coord_link
+        return link.client().lock(lock.grant.path).holder()
 
 
 class Body:
@@ -151,7 +138,13 @@ class Body:
             return body
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            return task._call_body(args, kwargs, lambda task: self._function.__get__(task, task_class)(*args, **kwargs))
+            """Call the body with the `self` of this run.  Take the lock before, if `__call__` has not done that."""
+
+            def call_body(task: Guarded) -> Any:
+                own_self = self_of_run(task, own_run(task))
+                return self._function.__get__(own_self, task_class)(*args, **kwargs)
+
+            return runner.call(task, args, kwargs, call_body, is_body=True)
 
         async def run_async(*args: Any, **kwargs: Any) -> Any:
             return await run(*args, **kwargs)
@@ -170,10 +163,11 @@ class GuardedTask(Task):  # type: ignore[misc]
 
     # The current `Run`, set only in the copy of the task that the body gets as `self`.  It is a slot, because that copy shares
     # its `__dict__` with the registered task.
-    __slots__ = ("_coord_run",)
+    __slots__ = ("coord_run",)
 
-    #: Converts the arguments of a task with `pydantic=True` to models (`definition/models.py`).
-    _coord_models: Callable[[Any, Any], Arguments] | None = None
+    #: What the plugin's other modules need of the task.
+    coord_internals: Internals
+    _coord_internals_class = Internals
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a decorated task also inherit from the app's own task class, as it would without a `base`.
@@ -189,9 +183,13 @@ class GuardedTask(Task):  # type: ignore[misc]
     def __new__(cls, *_: Any, **__: Any) -> Any:
         """Raises `TypeError` if a task class has its body in `__call__`, where it would run without the lock."""
         overrides_call = cls.__call__ is not GuardedTask.__call__
-        if overrides_call and not isinstance(inspect.getattr_static(cls, "run"), Body):
+        body = inspect.getattr_static(cls, "run")
+        if overrides_call and not isinstance(body, Body):
             raise TypeError(f"{cls.__name__} has no method run: rename its __call__ to run, so that it runs under its lock")
-        return super().__new__(cls)
+        task = super().__new__(cls)
+        converter = body.converter() if isinstance(body, Body) else None
+        task.coord_internals = cls._coord_internals_class(task, GuardedTask, converter)
+        return task
 
     @classmethod
     def bind(cls, app: Celery) -> Any:
@@ -204,11 +202,8 @@ class GuardedTask(Task):  # type: ignore[misc]
         body = inspect.getattr_static(cls, "run")
         if isinstance(body, Body):
             complete(cls, functools.partial(body.parameters, cls))
-            converter = body.converter()
         else:  # the class has no `run` of its own
             complete(cls, None)
-            converter = None
-        cls._coord_models = None if converter is None else staticmethod(converter)
         return app
 
     @classmethod
@@ -228,100 +223,19 @@ class GuardedTask(Task):  # type: ignore[misc]
         In a body, `self.coord` belongs to its run in every thread.  Elsewhere it belongs to the run in this thread; raises
         `InvalidRequest` in a thread of which it is not known whether it works for a run.
         """
-        run = getattr(self, "_coord_run", _UNKNOWN)
+        run = getattr(self, "coord_run", _UNKNOWN)
         if run is _UNKNOWN:
             run = runner.current_or_fail(self)
         return Coord(self, run)
-
-    @property
-    def _coord_link(self) -> AppLink:
-        link: AppLink = self.app.coord_link
-        return link
-
-    @property
-    def _coord_class(self) -> hooks.TaskClass:
-        return hooks.TaskClass(self, GuardedTask)
 
     @property
     def tracks_started(self) -> bool:
         """The option `track_started`.  Celery finds that attribute false, because the plugin stores the state under the lock."""
         return bool(hooks.declared(self, "track_started"))
 
-    def _key_of_run(self, args: Any, kwargs: Any) -> str:
-        """Return the key of the running call."""
-        return stored_key(self, self.coord_key(args, kwargs))
-
     def coord_key(self, args: Any, kwargs: Any) -> str:
         """Return the key of a call whose message has these arguments, before it is hashed.  A subclass may override this."""
-        options = self.coord_options
-        key_of = functools.partial(call_key, key=options.key, unique_on=options._key_names, task_name=self.name)
-        return self._calculate_key(key_of, options.key, args, kwargs)
-
-    def _coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None:
-        """Return the key of one of the task's `limits` for a call whose message has these arguments; None if it has none."""
-        if limit.key is None:
-            return None
-        key_of = functools.partial(limit_key, key=limit.key)
-        key = self._calculate_key(key_of, limit.key, args, kwargs)
-        return hashed(self.app, key)
-
-    def _coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int:
-        """Return how much of one of the task's `limits` a call uses.  Raises `ValueError` if the cost is invalid or never fits."""
-        if not callable(limit.cost):
-            return limit._amount(limit.cost)
-        parameters = functools.partial(self._coord_parameters, is_passed_on=isinstance(args, PassedOn))
-        cost_of = functools.partial(limit_cost, parameters, cost=limit.cost)
-        cost = self._coord_apply(cost_of, args, kwargs)
-        return limit._amount(cost)
-
-    def _calculate_key(self, calculate: Callable[..., str], option: str | KeyFunction | None, args: Any, kwargs: Any) -> str:
-        parameters = functools.partial(self._coord_parameters, is_passed_on=isinstance(args, PassedOn))
-
-        def key_of(args: Any, kwargs: Any) -> str:
-            key = calculate(parameters, args, kwargs)
-            warn_of_secret_names(self, secrets_in_key(key, option, parameters, args, kwargs))
-            return key
-
-        return self._coord_apply(key_of, args, kwargs, with_models=option is not None)
-
-    def _coord_apply[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any, *, with_models: bool = True) -> T:
-        """Call `function(args, kwargs)` with the arguments as the body gets them."""
-        args, kwargs = as_sent(self, args or (), kwargs or {})
-        if not with_models:
-            return function(args, kwargs)
-        return self._coord_with_models(function, args, kwargs)
-
-    def _coord_with_models[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any) -> T:
-        """Call `function(args, kwargs)`.  With `pydantic=True`, a dict that stands for a model gets the model's attributes."""
-        if self._coord_models is None:
-            return function(args, kwargs)
-        try:
-            return function(*self._coord_models(args, kwargs))
-        except Exception:
-            # Try again with the plain arguments, because the function may call a dict method that the model hides.
-            with contextlib.suppress(Exception):
-                return function(args, kwargs)
-            raise
-
-    def _coord_parameters(self, *, is_passed_on: bool) -> Parameters:
-        """Return the parameters of a call.  They are kept until Celery's autoretry, or a test, replaces `run`.
-
-        `is_passed_on`: the call has already passed the `__call__` of all subclasses.
-        """
-        cache: dict[bool, tuple[Any, Parameters]] = self.__dict__.setdefault("_coord_known_parameters", {})
-        function = self.__dict__.get("run", type(self).run)
-        cached = cache.get(is_passed_on)
-        if cached is not None:
-            cached_function, parameters = cached
-            if cached_function is function:
-                return parameters
-
-        classes = type(self).__mro__
-        if is_passed_on:
-            classes = classes[classes.index(GuardedTask) :]
-        parameters = Parameters(self.run, classes)
-        cache[is_passed_on] = function, parameters
-        return parameters
+        return self.coord_internals.key_by_options(args, kwargs)
 
     def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, *more: Any, **options: Any) -> Any:
         """Publish the task.  If a singleton task with its key is already queued or running, `on_duplicate` decides.
@@ -381,13 +295,9 @@ class GuardedTask(Task):  # type: ignore[misc]
         """Run the body under its lock or permits.  Usually `before_start` has taken them; otherwise this method does."""
         return runner.call(self, args, kwargs, lambda task: super().__call__(*args, **kwargs), is_body=False)
 
-    def _call_body(self, args: Any, kwargs: Any, body: Callable[[Guarded], Any]) -> Any:
-        """Call `body(task)` with the `self` of this run.  Take the lock before, if `__call__` has not done that."""
-        return runner.call(self, args, kwargs, lambda task: body(task._of_run(task._own_run)), is_body=True)
-
     def replace(self, sig: Any) -> Any:
         """Replace the task as Celery does.  Its successors do not conflict with it."""
-        run = self._own_run
+        run = own_run(self)
         if run is not None:
             ending.mark(run)
         try:
@@ -395,18 +305,6 @@ class GuardedTask(Task):  # type: ignore[misc]
         except Ignore:
             runner.on_successor_sent(self, self.request.id)
             raise
-
-    @property
-    def _own_run(self) -> Run | None:
-        """The run of this task in this thread, or the run that this `self` belongs to."""
-        return runner.current(self) or getattr(self, "_coord_run", None)
-
-    def _of_run(self, run: Run | None) -> Self:
-        """Return the `self` for the body of one run.  It shares all attributes with this task, also those that the body sets."""
-        task = object.__new__(type(self))
-        object.__setattr__(task, "__dict__", self.__dict__)
-        task._coord_run = run
-        return task
 
 
 class SingletonTask(GuardedTask):
@@ -420,17 +318,11 @@ class SingletonTask(GuardedTask):
 
     abstract = True
     singleton = SingletonOptions()
+    _coord_internals_class = SingletonInternals
 
     @property
     def coord_options(self) -> SingletonOptions:
         return self.singleton
-
-    @functools.cached_property
-    def _tenant_of(self) -> TenantOf:
-        return tenant_function(self.app)
-
-    def _key_of_run(self, args: Any, kwargs: Any) -> str:
-        return key_of_message(self, args, kwargs, headers_of_run(self))
 
     def coord_status(self, /, *args: Any, **kwargs: Any) -> TaskStatus | None:
         """Return the task that runs for the key of these arguments, or else the next one; None if there is none.

@@ -92,9 +92,9 @@ def parking_path(app: Celery) -> str:
     return lot_path(app.main)
 
 
-def location_of(app: Celery, key: str, id: str) -> Location:
+def location_of(app: Celery, queue: str, id: str) -> Location:
     """Return where a task of this app waits."""
-    return Location(f"{app.coord_link.settings.namespace}{parking_path(app)}", key, id)
+    return Location(f"{app.coord_link.settings.namespace}{parking_path(app)}", queue, id)
 
 
 def wait_of(task: Task, demand: Demand, headers: dict[str, Any], *, timeout: float | None, waiting_max: int) -> tuple[str, Wait]:
@@ -119,7 +119,7 @@ def spare_wait(task: Task, demand: Demand, waiting_id: str) -> tuple[str, Wait]:
 
 
 def _wait(task: Task, demand: Demand, id: str, message: TaskMessage) -> Wait:
-    stored = _encode_for_parking(task, message, demand.key, id)
+    stored = _encode_for_parking(task, message, demand.waiting_queue, id)
     message_id = message.headers[PARKED_HEADER].partition(" ")[0]
     done = run_record_path(task, message_id)
     return Wait(stored, claim_ms=round(1000 * CLAIM_S), grace_ms=demand.grace_ms, group=demand.group, done=done)
@@ -128,25 +128,25 @@ def _wait(task: Task, demand: Demand, id: str, message: TaskMessage) -> Wait:
 def park_at_lock(task: Task, lock: str, *, timeout: float | None, joins: str | None = None) -> None:
     """Park the running task's message until one lock is free.  Raises `CoordError`.
 
-    `joins`: the id of the task whose result this task will return.  Each joining task waits under a key of its own, so all of them
+    `joins`: the id of the task whose result this task will return.  Each joining task waits in a queue of its own, so all of them
     return to the broker at once.  Other tasks return one by one.
     """
     id, message = _message_of(task)
-    key = lock
+    queue = lock
     if joins is not None:
-        key = f"{lock} {id}"
+        queue = f"{lock} {id}"
         message.headers[JOINED_HEADER] = joins
 
     options = task.coord_options
-    keeps_turn = options._keeps_order and not options.limits
+    keeps_turn = options.rules.keeps_order and not options.limits
     if keeps_turn and not joins:
         grace_ms = GRACE_MS_MAX
     else:
         grace_ms = GRACE_MS_DEFAULT
 
-    stored = _encode_for_parking(task, message, key, id)
+    stored = _encode_for_parking(task, message, queue, id)
     timeout = _cap_timeout_at_expiry(task, timeout)
-    parked = _parking_lot(task).park(key, id, stored, lock=lock, timeout=timeout, grace=grace_ms / 1000)
+    parked = _parking_lot(task).park(queue, id, stored, lock=lock, timeout=timeout, grace=grace_ms / 1000)
     if parked is None:
         raise errors.LimitExceeded("no more tasks can wait for this lock")
 
@@ -165,17 +165,17 @@ def _label_of(task_id: object) -> str:
     return parked_id(str(task_id), retries=0, replacements=0)
 
 
-def unpark_spare(task: Task, key: str) -> None:
+def unpark_spare(task: Task, queue: str) -> None:
     """Remove the spare of the running task, which has waited and starts now."""
-    _parking_lot(task).unpark(key, spare_id(piece_id(task.request)))
+    _parking_lot(task).unpark(queue, spare_id(parked_id_of(task.request)))
 
 
-def unpark(task: Task, key: str) -> None:
-    """Remove the running task from the parking lot, so that the dispatcher gets the next one of its key."""
-    _parking_lot(task).unpark(key, piece_id(task.request))
+def unpark(task: Task, queue: str) -> None:
+    """Remove the running task from the parking lot, so that the dispatcher gets the next one of its queue."""
+    _parking_lot(task).unpark(queue, parked_id_of(task.request))
 
 
-def piece_id(request: Any, message_id: str | None = None) -> str:
+def parked_id_of(request: Any, message_id: str | None = None) -> str:
     """Return the id under which a message is parked.  Only copies of the same message have the same id."""
     headers = request.headers or {}
     message_id = message_id or message_id_of(request)
@@ -202,7 +202,7 @@ def turns_by_key(lot: ParkingLot, *, page_size: int) -> Iterator[tuple[str, int]
 
 
 def _parking_lot(task: Task) -> ParkingLot:
-    lot: ParkingLot = task._coord_link.client().parking(parking_path(task.app))
+    lot: ParkingLot = task.app.coord_link.client().parking(parking_path(task.app))
     return lot
 
 
@@ -231,15 +231,15 @@ def _message_of(task: Task) -> tuple[str, TaskMessage]:
     message = TaskMessage.of_run(request, headers)
     message.headers.pop(JOINED_HEADER, None)
     message.headers.pop(LINE_HEADER, None)
-    return piece_id(request, message_id), message
+    return parked_id_of(request, message_id), message
 
 
-def _encode_for_parking(task: Task, message: TaskMessage, key: str, id: str) -> bytes:
+def _encode_for_parking(task: Task, message: TaskMessage, queue: str, id: str) -> bytes:
     """Add the headers of a parked task to the message, and return it as the cluster stores it."""
     message_id = message.headers.get(MESSAGE_ID_HEADER) or random_id()
-    message.headers[PARKED_HEADER] = ParkedHeader(message_id, key).header()
-    message.headers[PROJECT_HEADER] = str(task._coord_link.settings.project)
-    return encode_message(message.compressed(), Keyring.read(task.app), location_of(task.app, key, id))
+    message.headers[PARKED_HEADER] = ParkedHeader(message_id, queue).header()
+    message.headers[PROJECT_HEADER] = str(task.app.coord_link.settings.project)
+    return encode_message(message.compressed(), Keyring.read(task.app), location_of(task.app, queue, id))
 
 
 class _Options(msgspec.Struct, frozen=True):

@@ -15,6 +15,7 @@ from kombu import compression, serialization
 
 from coord_celery.cluster.paths import WORKFLOW_TASK, is_lock_of, limit_of_rate, project_path
 from coord_celery.config.project import Project
+from coord_celery.definition.limit import root_of
 from coord_celery.messages.headers import COMPRESSION_HEADER, PROJECT_HEADER, own_headers
 from coord_celery.messages.signing import Keyring
 from coord_celery.messages.task_message import TaskMessage, queue_of
@@ -23,7 +24,7 @@ from coord_core import Client, errors
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.parking import PIECES_NAMED_MAX, Delivery
 
-#: What `paths.queue_key` appends to a path.
+#: What `paths.waiting_queue_of` appends to a path.
 _KEY_SUFFIX = re.compile(r" (next|[0-9a-f]{12})$")
 _HOLDERS_MAX = 1_000
 
@@ -47,7 +48,7 @@ class WaitingCall:
     """A selected call."""
 
     lot: str
-    piece: Delivery
+    parked: Delivery
     task: str
     task_id: str
     #: The path of the first lock or limit that it needs.
@@ -105,31 +106,31 @@ class Backlog:
     def read(self) -> None:
         """Read the app's lot, and the calls that the dispatcher of another project has put aside (`KeptTasks`)."""
         lot = parking_path(self._app)
-        for piece, has_turn in self._pieces_of(lot):
-            self._add(lot, piece, key=piece.key, has_turn=has_turn)
+        for parked, has_turn in self._parked_in(lot):
+            self._add(lot, parked, key=parked.key, has_turn=has_turn)
 
         kept_lot = project_path(lot, self.project.name)
-        for piece, has_turn in self._pieces_of(kept_lot):
-            original_key = piece.key.partition(" ")[2]  # without the prefix of `KeptTasks`
-            self._add(kept_lot, piece, key=original_key, has_turn=has_turn)
+        for parked, has_turn in self._parked_in(kept_lot):
+            original_key = parked.key.partition(" ")[2]  # without the prefix of `KeptTasks`
+            self._add(kept_lot, parked, key=original_key, has_turn=has_turn)
 
-        self.calls.sort(key=lambda call: call.piece.ticket, reverse=True)
+        self.calls.sort(key=lambda call: call.parked.ticket, reverse=True)
 
-    def _pieces_of(self, lot: str) -> list[tuple[Delivery, bool]]:
-        """Return each piece, and whether it has a turn.  Turns are read last, or a piece that gets one could be missed."""
+    def _parked_in(self, lot: str) -> list[tuple[Delivery, bool]]:
+        """Return each parked message, and whether it has a turn.  Turns are read last, or a new one could be missed."""
         jobs = Jobs(self._client)
-        pieces = {(piece.key, piece.id): (piece, False) for piece in jobs.waiting(lot)}
-        pieces |= {(piece.key, piece.id): (piece, True) for piece in jobs.uncommitted(lot)}
-        return list(pieces.values())
+        parked_messages = {(parked.key, parked.id): (parked, False) for parked in jobs.waiting(lot)}
+        parked_messages |= {(parked.key, parked.id): (parked, True) for parked in jobs.uncommitted(lot)}
+        return list(parked_messages.values())
 
-    def _add(self, lot: str, piece: Delivery, *, key: str, has_turn: bool) -> None:
+    def _add(self, lot: str, parked: Delivery, *, key: str, has_turn: bool) -> None:
         try:
-            message = decode_message(piece.message)
+            message = decode_message(parked.message)
             owner = Project.parse(message.headers.get(PROJECT_HEADER))
             if self.project.differs_from(owner):
                 self.of_other_projects[str(owner)] += 1
                 return
-            check_signature(piece.message, self._keyring, location_of(self._app, key, piece.id))
+            check_signature(parked.message, self._keyring, location_of(self._app, key, parked.id))
             if "task" in message.headers:
                 fields = message.headers
             else:
@@ -139,8 +140,10 @@ class Backlog:
                 self.refused[str(error)] += 1
             return
 
-        gate = _KEY_SUFFIX.sub("", key.removesuffix(f" {piece.id}"))
-        call = WaitingCall(lot=lot, piece=piece, task=str(fields["task"]), task_id=str(fields["id"]), gate=gate, has_turn=has_turn)
+        gate = _KEY_SUFFIX.sub("", key.removesuffix(f" {parked.id}"))
+        call = WaitingCall(
+            lot=lot, parked=parked, task=str(fields["task"]), task_id=str(fields["id"]), gate=gate, has_turn=has_turn
+        )
         queue = queue_of(self._app, message.options) or str(message.options.get("routing_key"))
         self.tasks.add(call.task)
         self.queues.add(queue)
@@ -158,11 +161,11 @@ class Backlog:
         After the dispatcher has sent a message, the cluster knows only its key, and not its task or queue.
         """
         lot = self._client.parking(parking_path(self._app))
-        selected_ids = {call.piece.id for call in self.calls}
+        selected_ids = {call.parked.id for call in self.calls}
         unselected_turns = Counter[str]()
-        for piece in Jobs(self._client).uncommitted(lot.path):
-            if not piece.expired and piece.id not in selected_ids:
-                unselected_turns[piece.key] += 1
+        for parked in Jobs(self._client).uncommitted(lot.path):
+            if not parked.expired and parked.id not in selected_ids:
+                unselected_turns[parked.key] += 1
 
         count = 0
         is_exact = self._selection.queues is None and not self.of_other_projects
@@ -203,13 +206,13 @@ def limits_by_task(app: Celery) -> dict[str, list[str]]:
     paths = {}
     for task in app.tasks.values():
         if hasattr(task, "coord_options"):
-            paths[task.name] = [limit._root for limit in task.coord_options.limits]
+            paths[task.name] = [root_of(limit) for limit in task.coord_options.limits]
     return paths
 
 
 def request_of(app: Celery, call: WaitingCall) -> Context:
     """Return the request that a worker would make.  It has no arguments, chain or chord if the body cannot be decoded."""
-    message = decode_message(call.piece.message)
+    message = decode_message(call.parked.message)
     fields = dict(message.headers)
     match _read_body(app, message):
         case [args, kwargs, dict(callbacks)]:

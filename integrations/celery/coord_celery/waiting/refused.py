@@ -40,15 +40,15 @@ class KeptTasks:
         """Return the tasks that wait until the project has a worker again (`task_dispatcher.py`)."""
         return cls(client, project_path(parking_path(app), project.name))
 
-    def add(self, piece: Piece) -> None:
+    def add(self, parked: Piece) -> None:
         """Keep a task that another lot has handed out.  Raises `TaskRefused` if this lot is full."""
         try:
-            self._lot.park(_key_of(piece), piece.id, piece.message, lock=f"{self._lot.path}/lock", timeout=_EXPIRES_S)
+            self._lot.park(_key_of(parked), parked.id, parked.message, lock=f"{self._lot.path}/lock", timeout=_EXPIRES_S)
         except errors.LimitExceeded as error:
             raise TaskRefused(f"too many tasks are kept in {self._lot.path}: {error}") from error
 
-    def remove(self, piece: Piece) -> None:
-        self._lot.unpark(_key_of(piece), piece.id)
+    def remove(self, parked: Piece) -> None:
+        self._lot.unpark(_key_of(parked), parked.id)
 
     def __len__(self) -> int:
         status = self._lot.info(limit=1)
@@ -58,9 +58,9 @@ class KeptTasks:
         """Yield the tasks with their original keys, the oldest first.  Raises `Busy` if another process is reading them."""
         if not len(self):
             return
-        with self._lot.consume(commit=False) as pieces:
-            pieces.start()
-            if not pieces.is_consumer_locally():
+        with self._lot.consume(commit=False) as parked_messages:
+            parked_messages.start()
+            if not parked_messages.is_consumer_locally():
                 raise errors.Busy(f"another process reads {self._lot.path}; try again when it has ended")
 
             # Only this consumer removes tasks, so the count cannot shrink while it reads them.
@@ -68,15 +68,15 @@ class KeptTasks:
             if status is None:
                 return
             for _ in range(status.uncommitted):
-                piece = next(pieces)
-                prefix, _, key = piece.key.partition(" ")
-                yield replace(piece, key=key, expired=prefix == "expired")
+                parked = next(parked_messages)
+                prefix, _, key = parked.key.partition(" ")
+                yield replace(parked, key=key, expired=prefix == "expired")
 
 
-def _key_of(piece: Piece) -> str:
+def _key_of(parked: Piece) -> str:
     """Return the key under which a task is kept.  All kept tasks expire, so a prefix records whether it had expired before."""
-    prefix = "expired" if piece.expired else "ok"
-    return f"{prefix} {piece.key}"
+    prefix = "expired" if parked.expired else "ok"
+    return f"{prefix} {parked.key}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ class RefusedTask:
 
     #: The queue in the cluster that holds the refused task.
     tasks: KeptTasks
-    piece: Piece
+    parked: Piece
     #: None if the message cannot be read.
     message: TaskMessage | None
     #: Why the task cannot run with the current signing keys; "" if it can.
@@ -94,7 +94,7 @@ class RefusedTask:
     @property
     def id(self) -> str:
         """The task id; retries have a suffix."""
-        return self.piece.id
+        return self.parked.id
 
     @property
     def call(self) -> Any:
@@ -115,14 +115,16 @@ class RefusedTasks:
         self._client = client
         self._tasks = KeptTasks(client, app_path(app.main, "refused"))
 
-    def add(self, piece: Piece, why: str) -> None:
+    def add(self, parked: Piece, why: str) -> None:
         """Refuse a task whose turn it is, and give the turn to the next task of its key."""
-        logger.error("task %s, which waited for %s, is refused: %s; see `celery -A APP coord refused ls`", piece.id, piece.key, why)
+        logger.error(
+            "task %s, which waited for %s, is refused: %s; see `celery -A APP coord refused ls`", parked.id, parked.key, why
+        )
         try:
-            self._tasks.add(piece)
+            self._tasks.add(parked)
         except TaskRefused as error:
-            logger.error("task %s is deleted, because %s", piece.id, error)
-        self._client.parking(parking_path(self._app)).unpark(piece.key, piece.id)
+            logger.error("task %s is deleted, because %s", parked.id, error)
+        self._client.parking(parking_path(self._app)).unpark(parked.key, parked.id)
 
     def __len__(self) -> int:
         return len(self._tasks)
@@ -136,8 +138,8 @@ class RefusedTasks:
         paths = listed_paths(self._client, namespace, f"{parking_path(self._app)}-", "parking")
         tasks_of_projects = [KeptTasks(self._client, path) for path in sorted(paths)]
         for tasks in (self._tasks, *tasks_of_projects):
-            for piece in tasks:
-                yield self._decode_refused_task(tasks, piece)
+            for parked in tasks:
+                yield self._decode_refused_task(tasks, parked)
 
     def run(self, task: RefusedTask) -> None:
         """Send a task to the broker, whether it is signed or not.  Raises `TaskRefused`, and the errors of the broker."""
@@ -149,16 +151,16 @@ class RefusedTasks:
         self.drop(task)
 
     def drop(self, task: RefusedTask) -> None:
-        task.tasks.remove(task.piece)
+        task.tasks.remove(task.parked)
 
-    def _decode_refused_task(self, tasks: KeptTasks, piece: Piece) -> RefusedTask:
+    def _decode_refused_task(self, tasks: KeptTasks, parked: Piece) -> RefusedTask:
         message = None
         why = ""
         try:
-            message = decode_message(piece.message)
-            check_signature(piece.message, Keyring.read(self._app), location_of(self._app, piece.key, piece.id))
+            message = decode_message(parked.message)
+            check_signature(parked.message, Keyring.read(self._app), location_of(self._app, parked.key, parked.id))
             if tasks is not self._tasks:
                 why = f"it waits for a worker of its project, {Project.parse(message.headers.get(PROJECT_HEADER))}"
         except TaskRefused as error:
             why = str(error)
-        return RefusedTask(tasks, piece, message, why)
+        return RefusedTask(tasks, parked, message, why)

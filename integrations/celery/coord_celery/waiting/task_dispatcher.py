@@ -7,8 +7,8 @@ to run (`messages/copies.py`).  If a task must not run, or the broker does not a
 A dispatcher that cannot do its work gives way if another one stands by, and otherwise tries again (ADR 101).  It stands by again
 when it can connect to the broker.  So while the broker is down for all, the lock stays with the last one that has got it.
 
-Two projects (`config/project.py`) whose apps have the same name share a parking lot.  So if a task belongs to the other project, the
-dispatcher lets a worker of that project take over.  If there is none, it puts the task aside for such a worker (`KeptTasks`).
+Two projects (`config/project.py`) whose apps have the same name share a parking lot.  So if a task belongs to the other project,
+the dispatcher lets a worker of that project take over.  If there is none, it puts the task aside for such a worker (`KeptTasks`).
 """
 
 import logging
@@ -85,9 +85,9 @@ class _Term:
     """The time in which one dispatcher has the lock."""
 
     lock: DistributedLock
-    pieces: Subscription[Piece]
+    parked_messages: Subscription[Piece]
     started_s: float = field(default_factory=time.monotonic)
-    #: Held while a task is sent.  If another thread closed `pieces` then, the next dispatcher would send the task again.
+    #: Held while a task is sent.  If another thread closed `parked_messages` then, the next dispatcher would send the task again.
     sending: threading.Lock = field(default_factory=threading.Lock)
     is_over: bool = False
 
@@ -148,8 +148,8 @@ class TaskDispatcher:
                 break
         # No `with lock`: closing the client would then keep the lock for a blocked dispatcher (`GreenletWatch`).
         try:
-            with client.parking(parking_path(self._app)).consume() as pieces:
-                self._dispatch(client, _Term(lock, pieces))
+            with client.parking(parking_path(self._app)).consume() as parked_messages:
+                self._dispatch(client, _Term(lock, parked_messages))
         finally:
             with suppress(errors.CoordError):  # a lost lock must not hide the dispatcher's own error
                 lock.release()
@@ -185,31 +185,31 @@ class TaskDispatcher:
             if refused_count := len(refused):
                 self._log.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", refused_count)
 
-            for piece in term.pieces:
+            for parked in term.parked_messages:
                 with term.sending:
                     if term.is_over:
                         return
                     if not has_sent_kept:
                         has_sent_kept = self._send_kept_tasks(client, term)
                     try:
-                        self._dispatch_task(client, term, piece, turns)
+                        self._dispatch_task(client, term, parked, turns)
                     except TaskRefused as error:
-                        refused.add(piece, str(error))
-                    term.pieces.worked_off()
+                        refused.add(parked, str(error))
+                    term.parked_messages.worked_off()
 
-    def _dispatch_task(self, client: Client, term: _Term, piece: Piece, turns: LostTurns) -> None:
+    def _dispatch_task(self, client: Client, term: _Term, parked: Piece, turns: LostTurns) -> None:
         """Send a task, or leave it to its own project.  Raises `TaskRefused` and `_StoppedError`."""
-        message = self._retry(partial(self._verify_and_decode, piece), term)
+        message = self._retry(partial(self._verify_and_decode, parked), term)
         owner = Project.parse(message.headers.get(PROJECT_HEADER))
         if not self._app.coord_link.settings.project.is_other(owner):
-            self._retry(partial(self._send, piece, message), term)
-            turns.record_sent(piece.key, message)
+            self._retry(partial(self._send, parked, message), term)
+            turns.record_sent(parked.key, message)
             return
 
         if self._has_successor(owner, term.lock):
             raise _StoppedError
-        KeptTasks.of_project(self._app, client, owner).add(piece)
-        client.parking(parking_path(self._app)).unpark(piece.key, piece.id)
+        KeptTasks.of_project(self._app, client, owner).add(parked)
+        client.parking(parking_path(self._app)).unpark(parked.key, parked.id)
 
     def _retry[T](self, attempt: Callable[[], T], term: _Term | None) -> T:
         """Repeat an attempt until it succeeds.  Raises `_StoppedError` to leave the task to another worker.
@@ -243,7 +243,7 @@ class TaskDispatcher:
             self._give_way(term)
         if term.is_over:
             with term.sending:
-                term.pieces.close()
+                term.parked_messages.close()
 
     def _give_way(self, term: _Term) -> None:
         """End the term if another worker stands by."""
@@ -254,9 +254,9 @@ class TaskDispatcher:
         self._has_given_way = True
         term.is_over = True
 
-    def _verify_and_decode(self, piece: Piece) -> TaskMessage:
-        check_signature(piece.message, Keyring.read(self._app), location_of(self._app, piece.key, piece.id))
-        return decode_message(piece.message)
+    def _verify_and_decode(self, parked: Piece) -> TaskMessage:
+        check_signature(parked.message, Keyring.read(self._app), location_of(self._app, parked.key, parked.id))
+        return decode_message(parked.message)
 
     def _has_successor(self, owner: Project, lock: DistributedLock) -> bool:
         """Return whether a worker of the other project can take over.  Wait for a while if there is none."""
@@ -279,35 +279,35 @@ class TaskDispatcher:
         """Send the tasks that have waited for a worker of this project.  Return False if another process reads them now."""
         tasks = KeptTasks.of_project(self._app, client, self._app.coord_link.settings.project)
         try:
-            for piece in tasks:
+            for parked in tasks:
                 try:
-                    message = self._retry(partial(self._verify_and_decode, piece), term)
-                    self._retry(partial(self._send, piece, message), term)
+                    message = self._retry(partial(self._verify_and_decode, parked), term)
+                    self._retry(partial(self._send, parked, message), term)
                 except TaskRefused as error:
-                    RefusedTasks(self._app, client).add(piece, str(error))
-                tasks.remove(piece)
+                    RefusedTasks(self._app, client).add(parked, str(error))
+                tasks.remove(parked)
         except errors.Busy:
             return False
         return True
 
-    def _send(self, piece: Piece, message: TaskMessage) -> None:
+    def _send(self, parked: Piece, message: TaskMessage) -> None:
         """Try to send one task.  Raises `TaskRefused` and `_SendError`."""
         try:
             # The task's turn keeps its locks and permits idle for up to `CLAIM_S`.  An expired task has no turn.
-            self._sender.send(message.with_turn(expired=piece.expired), goes_first=not piece.expired)
+            self._sender.send(message.with_turn(expired=parked.expired), goes_first=not parked.expired)
         except BrokerDown as error:
             self._rejected = None
-            raise _SendError(piece.id) from error
+            raise _SendError(parked.id) from error
         except QueueDown as error:
-            if self._is_rejected_too_long(piece):
+            if self._is_rejected_too_long(parked):
                 raise TaskRefused(f"the broker does not take it: {error}") from error
-            raise _SendError(piece.id) from error
+            raise _SendError(parked.id) from error
         self._rejected = None
 
-    def _is_rejected_too_long(self, piece: Piece) -> bool:
-        piece = replace(piece, waited=0)  # the only field that differs each time that it is handed out
-        if piece != self._rejected:
-            self._rejected = piece
+    def _is_rejected_too_long(self, parked: Piece) -> bool:
+        parked = replace(parked, waited=0)  # the only field that differs each time that it is handed out
+        if parked != self._rejected:
+            self._rejected = parked
             self._rejected_since_s = time.monotonic()
         return time.monotonic() >= self._rejected_since_s + REJECTED_S
 

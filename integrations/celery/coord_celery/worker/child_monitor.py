@@ -17,7 +17,7 @@ from collections import deque
 
 from coord_celery.cluster.cleanup import CleanupThread
 from coord_celery.pool import programs, watchdog
-from coord_celery.pool.shared_state import LeaseFence, SharedState, Slot, boottime_ns
+from coord_celery.pool.shared_state import LossPolicy, SharedState, Slot, boottime_ns
 from coord_celery.worker.exits import new_exits
 from coord_celery.worker.session import WorkerSession
 from coord_celery.worker.stopped_tasks import StoppedTasks
@@ -38,7 +38,7 @@ class ChildMonitor:
         self._exits = new_exits()
         self._indexes: set[int] = set()
         #: (pid, start time, session) of the processes whose task was logged as getting `LockLost`, until they end.
-        self._logged_fenced: set[tuple[int, int, int]] = set()
+        self._logged_stopped: set[tuple[int, int, int]] = set()
         #: A separate cleanup thread, so that dead children do not queue behind thousands of reservations.
         self._cleanup = CleanupThread()
         #: Kills programs.  In an outage, `_cleanup` would do that too late.
@@ -90,8 +90,8 @@ class ChildMonitor:
 
     def _enforce(self) -> None:
         for slot in watchdog.enforce(self._shared_state, boottime_ns()):
-            # A child that gets `LockLost` may have removed its fence by now.
-            if slot.fence is not LeaseFence.ABORT and not slot.kill_cause:
+            # A child that gets `LockLost` may have removed its loss policy by now.
+            if slot.loss_policy is not LossPolicy.ABORT and not slot.kill_cause:
                 self._log_lock_lost(slot)
 
     def _watch_new_children(self) -> None:
@@ -109,12 +109,12 @@ class ChildMonitor:
         If the child reacts to the watchdog's signal first, nothing is logged here.  Celery logs a task that fails with `LockLost`.
         """
         holder = (slot.pid, slot.started, slot.session)
-        if holder not in self._logged_fenced:
-            self._logged_fenced.add(holder)
-            self._stopped_tasks.log_lock_lost(slot.pid, slot.cause_of_fence(self._shared_state.lease()))
+        if holder not in self._logged_stopped:
+            self._logged_stopped.add(holder)
+            self._stopped_tasks.log_lock_lost(slot.pid, slot.cause_of_stop(self._shared_state.lease()))
 
     def _handle_exit(self, slot: Slot) -> None:
-        self._logged_fenced = {holder for holder in self._logged_fenced if holder[:2] != (slot.pid, slot.started)}
+        self._logged_stopped = {holder for holder in self._logged_stopped if holder[:2] != (slot.pid, slot.started)}
         self._release_dead_child(slot)
 
     def _release_dead_child(self, slot: Slot) -> None:

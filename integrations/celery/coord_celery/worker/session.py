@@ -16,7 +16,7 @@ from coord_celery.cluster.link import NO_SESSION, SESSION_WAIT_S, waiting_for_se
 from coord_celery.config.setting_names import with_real_names
 from coord_celery.config.settings import Settings
 from coord_celery.pool.contact import Contact
-from coord_celery.pool.shared_state import LeaseFence, SharedState, StopCause
+from coord_celery.pool.shared_state import LossPolicy, SharedState, StopCause
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.worker.lost_sessions import LostSessions
 from coord_celery.worker.stopper import Stopper
@@ -61,7 +61,7 @@ class WorkerSession:
         #: None in the prefork pool, whose tasks run in other processes.
         self._stopper = Stopper(settings, self.lease) if shared_state is None else None
         #: An item for each task that holds or requests a lock in this process.
-        self._fences: list[LeaseFence] = []
+        self._loss_policies: list[LossPolicy] = []
         self._lost_sessions = LostSessions(shared_state, self._stopper)
         self._thread = threading.Thread(target=self._run, name="coord-session", daemon=True)
 
@@ -109,17 +109,17 @@ class WorkerSession:
             return 0, 0
         return self._session_id, int(end * 1e9)
 
-    def add_fence(self, fence: LeaseFence, task: Stoppable) -> Callable[..., None] | None:
-        self._fences.append(fence)
-        if self._stopper is None or not fence:
+    def watch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> Callable[..., None] | None:
+        self._loss_policies.append(loss_policy)
+        if self._stopper is None or not loss_policy:
             return None
         self._stopper.add(task)
         return partial(self._stopper.stop, task, cause=StopCause.LOCK_TAKEN)
 
-    def remove_fence(self, fence: LeaseFence, task: Stoppable) -> None:
+    def unwatch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> None:
         if self._stopper is not None:
             self._stopper.remove(task)
-        self._fences.remove(fence)
+        self._loss_policies.remove(loss_policy)
 
     def set_permits_session(self, run: object, session_id: int) -> None:
         self._lost_sessions.set_permits_session(run, session_id)
@@ -224,7 +224,7 @@ class WorkerSession:
 
     def _is_in_use(self, session_id: int) -> bool:
         """Whether a task of this process holds a lock, or a pool process may yet have to kill the programs of its run."""
-        if self._fences:
+        if self._loss_policies:
             return True
         if self._shared_state is None:
             return False
@@ -233,6 +233,6 @@ class WorkerSession:
     def _wait_until_lock_holders_stopped(self) -> None:
         """Wait until the children of the old session have been stopped, before a new session is opened."""
         while self._shared_state is not None and not self._stopping:
-            if not any(slot.fence.stops_at_lease_end for slot in self._shared_state.occupied()):
+            if not any(slot.loss_policy.stops_at_lease_end for slot in self._shared_state.occupied()):
                 return
             time.sleep(_POLL_S)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from coord_celery.config.settings import Settings
-from coord_celery.pool.shared_state import LeaseFence, StopCause, boottime_ns
+from coord_celery.pool.shared_state import LossPolicy, StopCause, boottime_ns
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.worker.stopped_tasks import reasons_of
 from coord_core.system.greenlets import Hub, Thread, current_hub, start_thread
@@ -32,7 +32,7 @@ class _Watched:
 
 
 class Stopper:
-    """Watches the tasks of this process that have a fence."""
+    """Watches the tasks of this process that have a loss policy."""
 
     def __init__(self, settings: Settings, lease: Callable[[], tuple[int, int]]) -> None:
         """`lease`: see `WorkerSession.lease`."""
@@ -69,7 +69,7 @@ class Stopper:
     def stop_holders_of_permits(self) -> None:
         """Stop the tasks that would outlast the lease of their session, because it has ended before its lease."""
         for task in self._watched.copy():
-            if task.fence is LeaseFence.RETAKE:
+            if task.loss_policy is LossPolicy.RETAKE:
                 self.stop(task, StopCause.SESSION_ENDED)
 
     @property

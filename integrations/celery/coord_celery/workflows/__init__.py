@@ -1,6 +1,6 @@
 """One lock for a whole chain, group or chord (ADR 85).
 
-A *run* is one call of a workflow that has got the lock, in a detached session.  Its *steps* are the messages of its canvas.
+An *execution* is one call of a workflow that has got the lock, in a detached session.  Its *steps* are the messages of its canvas.
 
     starter.py    `singleton_workflow`, and the task that takes the lock or waits for it, and then publishes the canvas
     pending.py    which steps are queued or running.  The process that ends the last one releases the lock
@@ -13,5 +13,5 @@ A *run* is one call of a workflow that has got the lock, in a detached session. 
 
 `coord_celery.messages.stamps` marks the signatures of a canvas as steps, and reads that from messages.
 
-Rule: the body and the hooks of a step run only while its run has the lock, and never beside a copy of the step.
+Rule: the body and the hooks of a step run only while its execution has the lock, and never beside a copy of the step.
 """

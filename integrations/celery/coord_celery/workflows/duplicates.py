@@ -34,14 +34,14 @@ def wait_s(request: dict[str, Any]) -> float:
 
 def wait(holding: Holding, task: Task) -> NoReturn:
     """Park the copy of a step that is running, or else send it back to the broker."""
-    link, request, run = task._coord_link, task.request, holding.run
+    link, request, execution = task.app.coord_link, task.request, holding.execution
     arrival_order.finish(request)
     try:
         # If the step's worker is dead, the step's lock is only free when that worker's session has expired.
-        pending.keep_lock(link.client(), run, link.settings.cluster.ttl_ms / 1000)
-        outcome = Outcome(Action.WAIT_FOR_LOCK, path=pending.lock_path(run, holding.step_id), other=holding.task_id)
+        pending.keep_lock(link.client(), execution, link.settings.cluster.ttl_ms / 1000)
+        outcome = Outcome(Action.WAIT_FOR_LOCK, path=pending.lock_path(execution, holding.step_id), other=holding.task_id)
     except errors.CoordError:
-        outcome = requeue(task.coord_options, SingletonConflict(run.path, holding.task_id, "it is running"))
+        outcome = requeue(task.coord_options, SingletonConflict(execution.path, holding.task_id, "it is running"))
     logger.info("Task %s[%s] waits: the broker has delivered it twice, and the other delivery is running", task.name, request.id)
     finish.pass_on(Run(task, holding.task_id, ((), {})), outcome)
 

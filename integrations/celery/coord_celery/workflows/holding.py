@@ -1,8 +1,8 @@
-"""Keeps the lock of a run while one of its steps runs, and stops the step before another run can get the lock.
+"""Keeps the lock of an execution while one of its steps runs, and stops the step before another execution can get the lock.
 
-A thread of the step's process takes the step's lock (`pending.py`) and a lease on the run's detached session, extends the lease,
-and releases both.  Celery raises a soft time limit only in the task's own thread, so it interrupts none of this.  The lease lasts
-for `hold`, because the thread does not run while the step keeps the GIL.
+A thread of the step's process takes the step's lock (`pending.py`) and a lease on the execution's detached session, extends the
+lease, and releases both.  Celery raises a soft time limit only in the task's own thread, so it interrupts none of this.  The lease
+lasts for `hold`, because the thread does not run while the step keeps the GIL.
 
 The process does not rely on that thread to be stopped: it writes the end of the lease to the worker's shared state, and the main
 process and the watchdog kill it before then (`pool/watchdog.py`).  They also do that if the worker's session ends, because then the
@@ -26,8 +26,8 @@ from celery import Task
 from coord_celery.cluster.link import AppLink, PoolChildConnection, ProcessConnection
 from coord_celery.errors import LockLost
 from coord_celery.messages.headers import random_id
-from coord_celery.messages.stamps import WorkflowRun
-from coord_celery.pool.shared_state import LeaseFence, boottime_ns
+from coord_celery.messages.stamps import WorkflowExecution
+from coord_celery.pool.shared_state import LossPolicy, boottime_ns
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.workflows import pending
 from coord_core import DetachedLease, DistributedLock, Grant, ReadWriteHandle, errors
@@ -61,13 +61,13 @@ current = _CurrentStep()
 class Holding:
     """One step in this process, or the starter: call `enter`, run it, and call `leave` in any case."""
 
-    def __init__(self, task: Task, run: WorkflowRun, task_id: str, step_id: str | None, receipt: Any = None) -> None:
+    def __init__(self, task: Task, execution: WorkflowExecution, task_id: str, step_id: str | None, receipt: Any = None) -> None:
         """`step_id`, `receipt`: the stamps of the step's message (`pending.py`), if it has them."""
-        self.run = run
+        self.execution = execution
         self.task_id = task_id
         self.step_id = step_id or _digest(task_id)
         self.task_name = task.name
-        self.stoppable = Stoppable(task, task_id, run.path, LeaseFence.ABORT, needs_session=bool(task.acks_late))
+        self.stoppable = Stoppable(task, task_id, execution.path, LossPolicy.ABORT, needs_session=bool(task.acks_late))
         #: Whether the step's record existed when the step started.
         self.has_record = False
         #: Whether the step's message was parked or sent back to the broker.
@@ -75,10 +75,10 @@ class Holding:
         #: Cluster calls that have failed, such as for the record of a successor.  They are repeated when the step ends, and it
         #: keeps its own record until all have succeeded.
         self.deferred: deque[Callable[[], object]] = deque()
-        #: Called in the background if the run turns out to be over after `leave` has returned.
+        #: Called in the background if the execution turns out to be over after `leave` has returned.
         self.on_late_end: Callable[[], None] = lambda: None
-        #: Whether no step of the run can start any more: it has lost its lock, or this step was its last one.
-        self.is_run_over = False
+        #: Whether no step of the execution can start any more: it has lost its lock, or this step was its last one.
+        self.is_execution_over = False
         #: When the step is stopped unless its lease is extended, on the clock `boottime_ns`.  0: it has no lease.
         self.stop_at_ns = 0
         self._link: AppLink = task.app.coord_link
@@ -87,8 +87,8 @@ class Holding:
         self._published = 0
         self._own: Grant | None = None
         self._reading: Grant | None = None
-        #: The connection on which this step has a fence, and a function that stops the step; None if the pool cannot do that.
-        self._fenced: ProcessConnection | None = None
+        #: The connection on which this step has a loss policy, and a function that stops the step; None if the pool cannot do that.
+        self._watched: ProcessConnection | None = None
         self._stop: Callable[[], None] | None = None
         self._changing, self._has_thread = threading.Lock(), threading.Lock()
         self._entered: Future[None] = Future()
@@ -96,9 +96,9 @@ class Holding:
         self._releases = contextlib.ExitStack()
 
     def enter(self, *, wait_s: float = 0, renews: bool = True) -> None:
-        """Take the step's lock, and make sure that the run keeps its own for as long as this process lives.
+        """Take the step's lock, and make sure that the execution keeps its own for as long as this process lives.
 
-        `wait_s`: how long to wait for the step's lock.  `renews`: if False, only check that the run has its lock.
+        `wait_s`: how long to wait for the step's lock.  `renews`: if False, only check that the execution has its lock.
 
         Raises `StepIsRunning`, `StepHasEnded`, `LockLost`, and the errors of the cluster.
         """
@@ -114,11 +114,11 @@ class Holding:
         current.holding = self._outer
         with self._changing:
             self._ended.set()
-            if self._fenced is not None:
+            if self._watched is not None:
                 self._set_deadline(0)
                 with contextlib.suppress(ValueError):  # an interrupted call has removed it
-                    self._fenced.remove_fence(LeaseFence.ABORT, self.stoppable)
-                self._fenced = None
+                    self._watched.unwatch_lease(LossPolicy.ABORT, self.stoppable)
+                self._watched = None
         if not self._has_thread.locked():
             self._start_thread(lambda: None)
         self._left.wait()
@@ -154,7 +154,7 @@ class Holding:
             try:
                 enter()
             except Exception as error:  # noqa: BLE001 - it is raised in the step's thread
-                self.is_run_over = isinstance(error, LockLost)
+                self.is_execution_over = isinstance(error, LockLost)
                 self.comes_again |= isinstance(error, StepIsRunning)
                 self._entered.set_exception(error)
             else:
@@ -169,13 +169,13 @@ class Holding:
         if not self._lock_step(wait_s):
             raise StepIsRunning
         client = self._link.client()
-        self.has_record = pending.has_record(client, self.run, self.step_id)
+        self.has_record = pending.has_record(client, self.execution, self.step_id)
         if not pending.is_valid(client, self._receipt):
             self._lock_as_reader()
         elif not self.has_record:
             raise StepHasEnded
         if not renews:
-            self.run.check(client)
+            self.execution.check(client)
             return
         self._extend()
         if self.stop_at_ns <= boottime_ns() or not self._counts_as_running():
@@ -183,9 +183,9 @@ class Holding:
         connection = self._link.connection()
         with self._changing:
             if not self._ended.is_set():
-                self._fenced = connection
+                self._watched = connection
                 self._set_deadline(self.stop_at_ns)
-                self._stop = connection.add_fence(LeaseFence.ABORT, self.stoppable)
+                self._stop = connection.watch_lease(LossPolicy.ABORT, self.stoppable)
 
     def _release(self) -> None:
         has_ended = not self.comes_again
@@ -197,28 +197,32 @@ class Holding:
                     self._record_end()
                 self._end_lease()
             if has_ended:
-                self.is_run_over |= pending.release_if_ended(self._link.client(), self.run)
+                self.is_execution_over |= pending.release_if_ended(self._link.client(), self.execution)
         except errors.RequestError as error:
-            logger.warning("the lock %s may be held for %g s after its workflow: %s", self.run.path, self.run.hold_s, error)
+            logger.warning(
+                "the lock %s may be held for %g s after its workflow: %s", self.execution.path, self.execution.hold_s, error
+            )
         except errors.CoordError as error:
-            logger.warning("the end of task %s in the workflow %s is not confirmed yet: %s", self.task_id, self.run.path, error)
+            logger.warning(
+                "the end of task %s in the workflow %s is not confirmed yet: %s", self.task_id, self.execution.path, error
+            )
             needs_retry = True
         finally:
             if has_ended and needs_retry:
-                pending.in_background(f"the lock of the workflow {self.run.path}", self._retry_release)
+                pending.in_background(f"the lock of the workflow {self.execution.path}", self._retry_release)
             self._left.set()
 
     def _retry_release(self) -> None:
         self._record_end()
         self._end_lease()
-        if pending.release_after_step(self._link.client(), self.run, self.step_id):
+        if pending.release_after_step(self._link.client(), self.execution, self.step_id):
             self.on_late_end()
 
     def _record_end(self) -> None:
         while self.deferred:
             self.deferred[0]()
             self.deferred.popleft()
-        pending.remove_ended(self._link.client(), self.run, self.step_id, self._receipt)
+        pending.remove_ended(self._link.client(), self.execution, self.step_id, self._receipt)
 
     def _end_lease(self) -> None:
         if self.stop_at_ns:
@@ -228,7 +232,7 @@ class Holding:
         return self._own is not None and self._own.is_held_locally()
 
     def _lock_step(self, wait_s: float) -> bool:
-        lock = pending.step_lock(self._link.client(), self.run, self.step_id, self.task_id)
+        lock = pending.step_lock(self._link.client(), self.execution, self.step_id, self.task_id)
         self._own = lock.acquire(wait_s)
         if self._own is not None:
             self._releases.callback(_release, lock)
@@ -237,40 +241,46 @@ class Holding:
     def _lock_as_reader(self) -> None:
         if self._reading is not None and self._reading.is_held_locally():
             return
-        reader = pending.running(self._link.client(), self.run, self.task_id).read()
+        reader = pending.running(self._link.client(), self.execution, self.task_id).read()
         self._reading = reader.acquire(pending.WAIT_S)
         if self._reading is None:
-            raise errors.Unavailable(f"another process is still releasing the lock {self.run.path}")
+            raise errors.Unavailable(f"another process is still releasing the lock {self.execution.path}")
         self._releases.callback(_release, reader)
 
     def _set_deadline(self, deadline_ns: int) -> None:
         self.stoppable.deadline_ns = deadline_ns
-        if isinstance(self._fenced, PoolChildConnection):
-            self._fenced.set_deadline(deadline_ns)
+        if isinstance(self._watched, PoolChildConnection):
+            self._watched.set_deadline(deadline_ns)
 
     def _is_in_pool_process(self) -> bool:
-        return isinstance(self._fenced, PoolChildConnection)
+        return isinstance(self._watched, PoolChildConnection)
 
     def _lease(self) -> DetachedLease:
         """Return the step's lease.  It has a name, because the worker gets a new client after a lost session."""
-        return self._link.client().detached_lease(self.run.path, self.run.token, self.run.session, name=self._lease_name)
+        return self._link.client().detached_lease(
+            self.execution.path, self.execution.token, self.execution.session, name=self._lease_name
+        )
 
     def _extend(self) -> None:
-        run = self.run
+        execution = self.execution
         session = self._link.client().session
         session_id = session.session_id
         try:
             lease = self._lease()
-            lease.extend(run.hold_s)
+            lease.extend(execution.hold_s)
         except errors.LockLost as error:
             if session_id is not None and session.session_id != session_id:  # that says nothing about the workflow's session
                 raise errors.Unavailable("the worker has lost its session") from error
-            reason = f"its workflow has ended, no step has run for hold={run.hold_s:g} s, or an operator has taken it ({error})"
-            raise LockLost(run.path, None, reason) from None
+            reason = (
+                f"its workflow has ended, no step has run for hold={execution.hold_s:g} s, or an operator has taken it ({error})"
+            )
+            raise LockLost(execution.path, None, reason) from None
         except errors.RequestError:
-            run.check(self._link.client())  # in a cluster that was recreated, the session's id can be that of any other session
+            execution.check(
+                self._link.client()
+            )  # in a cluster that was recreated, the session's id can be that of any other session
             raise
-        margin_s = min(self._link.settings.lease_margin_s, run.hold_s / 5)
+        margin_s = min(self._link.settings.lease_margin_s, execution.hold_s / 5)
         self.stop_at_ns = boottime_ns() + int((lease.remaining() - margin_s) * 1e9)
 
     def _extend_until_ended(self) -> None:
@@ -286,7 +296,7 @@ class Holding:
                 return
             except errors.CoordError as error:
                 logger.warning(
-                    "renewing the lock %s of task %s was not confirmed, trying again: %s", self.run.path, self.task_id, error
+                    "renewing the lock %s of task %s was not confirmed, trying again: %s", self.execution.path, self.task_id, error
                 )
             with self._changing:
                 if not self._ended.is_set():

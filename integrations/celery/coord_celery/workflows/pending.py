@@ -1,9 +1,9 @@
-"""Which steps of a run are queued or running.  The process that ends the last one releases the lock.
+"""Which steps of an execution are queued or running.  The process that ends the last one releases the lock.
 
-    /celery/workflows/<run>/steps/<step id>       the step's *record*: a DistributedValue, from its publish until it has ended
-    /celery/workflows/<run>/steps/<step id>/lock  DistributedLock, held by the process that handles the step's message
-    /celery/workflows/<run>/ended/<step id>       DistributedValue: a step that was sent without a receipt has ended
-    /celery/workflows/<run>/running               ReadWriteLock: the process that releases the lock writes
+    /celery/workflows/<execution>/steps/<step id>       the step's *record*: a DistributedValue, from its publish until it has ended
+    /celery/workflows/<execution>/steps/<step id>/lock  DistributedLock, held by the process that handles the step's message
+    /celery/workflows/<execution>/ended/<step id>       DistributedValue: a step that was sent without a receipt has ended
+    /celery/workflows/<execution>/running               ReadWriteLock: the process that releases the lock writes
 
 Celery publishes the successors of a task before the task ends, so there is no moment without a record.  If one is left over, the
 session ends after `hold`.  The step's lock keeps the copies of a message apart, and also counts a revoked task whose process still
@@ -24,7 +24,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coord_celery.cluster.cleanup import CleanupThread
-from coord_celery.messages.stamps import WorkflowRun
+from coord_celery.messages.stamps import WorkflowExecution
 from coord_core import Client, DistributedLock, DistributedValue, ReadWriteLock, errors
 from coord_core.protocol.commands import HOLD_MS_MAX
 
@@ -52,7 +52,7 @@ background = CleanupThread(retry_timeout_s=RETRY_S)
 
 
 def in_background(name: str, act: Callable[[], object]) -> None:
-    """Call `act` until the cluster accepts it.  A run outlives the worker's session, so go on with the next session."""
+    """Call `act` until the cluster accepts it.  An execution outlives the worker's session, so go on with the next session."""
 
     def attempt() -> None:
         try:
@@ -63,24 +63,24 @@ def in_background(name: str, act: Callable[[], object]) -> None:
     background.put(name, attempt)
 
 
-def add(client: Client, run: WorkflowRun, step_id: str, delay_s: float = 0) -> str:
+def add(client: Client, execution: WorkflowExecution, step_id: str, delay_s: float = 0) -> str:
     """Record a step that is about to be published.  Return the receipt, which says until when and where the record is kept."""
-    ttl_s = delay_s + run.hold_s + QUEUED_S
+    ttl_s = delay_s + execution.hold_s + QUEUED_S
     until = time.time() + ttl_s - _CLOCK_MARGIN_S
-    client.value(_steps_prefix(run) + step_id).set(b"", ttl=ttl_s)
+    client.value(_steps_prefix(execution) + step_id).set(b"", ttl=ttl_s)
     return f"{until:.0f} {client.session.cluster_id}"
 
 
-def add_late(client: Client, run: WorkflowRun, step_id: str, delay_s: float) -> None:
+def add_late(client: Client, execution: WorkflowExecution, step_id: str, delay_s: float) -> None:
     """Record a step that was sent without a receipt, unless it has ended.
 
     Such a step marks its end before it removes its record.  So either it removes this record, or the second check finds the mark.
     """
-    mark = _end_mark(client, run, step_id)
+    mark = _end_mark(client, execution, step_id)
     if mark.get() is None:
-        add(client, run, step_id, delay_s)
+        add(client, execution, step_id, delay_s)
     if mark.get() is not None:
-        remove(client, run, step_id)
+        remove(client, execution, step_id)
 
 
 def is_valid(client: Client, receipt: Any) -> bool:
@@ -89,79 +89,81 @@ def is_valid(client: Client, receipt: Any) -> bool:
     return until.isdecimal() and time.time() < float(until) and cluster_id == client.session.cluster_id
 
 
-def has_record(client: Client, run: WorkflowRun, step_id: str) -> bool:
-    return client.value(_steps_prefix(run) + step_id).get() is not None
+def has_record(client: Client, execution: WorkflowExecution, step_id: str) -> bool:
+    return client.value(_steps_prefix(execution) + step_id).get() is not None
 
 
-def remove(client: Client, run: WorkflowRun, step_id: str) -> None:
-    client.value(_steps_prefix(run) + step_id).delete()
+def remove(client: Client, execution: WorkflowExecution, step_id: str) -> None:
+    client.value(_steps_prefix(execution) + step_id).delete()
 
 
-def remove_ended(client: Client, run: WorkflowRun, step_id: str, receipt: Any) -> None:
+def remove_ended(client: Client, execution: WorkflowExecution, step_id: str, receipt: Any) -> None:
     """Remove the record of a step that has ended, and keep `add_late` from writing it."""
     if receipt == NO_RECEIPT:
         with contextlib.suppress(errors.LimitExceeded):  # a cluster that is full of values must still release the lock
-            _end_mark(client, run, step_id).set(b"", ttl=RETRY_S)
-    remove(client, run, step_id)
+            _end_mark(client, execution, step_id).set(b"", ttl=RETRY_S)
+    remove(client, execution, step_id)
 
 
-def lock_path(run: WorkflowRun, step_id: str) -> str:
-    return f"{_steps_prefix(run)}{step_id}/lock"
+def lock_path(execution: WorkflowExecution, step_id: str) -> str:
+    return f"{_steps_prefix(execution)}{step_id}/lock"
 
 
-def step_lock(client: Client, run: WorkflowRun, step_id: str, label: str | None = None) -> DistributedLock:
-    return client.lock(lock_path(run, step_id), label=label)
+def step_lock(client: Client, execution: WorkflowExecution, step_id: str, label: str | None = None) -> DistributedLock:
+    return client.lock(lock_path(execution, step_id), label=label)
 
 
-def running(client: Client, run: WorkflowRun, label: str | None = None) -> ReadWriteLock:
-    return client.read_write_lock(f"{ROOT}/{run.id}/running", label=label)
+def running(client: Client, execution: WorkflowExecution, label: str | None = None) -> ReadWriteLock:
+    return client.read_write_lock(f"{ROOT}/{execution.id}/running", label=label)
 
 
-def keep_lock(client: Client, run: WorkflowRun, delay_s: float) -> None:
-    """Make the run's lock last for a step that is due after this delay.  Does nothing if the run has lost it."""
+def keep_lock(client: Client, execution: WorkflowExecution, delay_s: float) -> None:
+    """Make the execution's lock last for a step that is due after this delay.  Does nothing if the execution has lost it."""
     with contextlib.suppress(errors.LockLost, errors.RequestError):
-        client.detached_lease(run.path, run.token, run.session).extend(min(delay_s + run.hold_s, HOLD_MS_MAX / 1000), lease=0)
+        client.detached_lease(execution.path, execution.token, execution.session).extend(
+            min(delay_s + execution.hold_s, HOLD_MS_MAX / 1000), lease=0
+        )
 
 
-def release_after_step(client: Client, run: WorkflowRun, step_id: str) -> bool:
+def release_after_step(client: Client, execution: WorkflowExecution, step_id: str) -> bool:
     """Like `release_if_ended`, but first wait until the locks of a step are free.
 
     Its process may still be exiting.  After an outage, the worker's former session can also have them for one more TTL.
     """
     ttl_s = client.session.ttl
-    lock = step_lock(client, run, step_id)
+    lock = step_lock(client, execution, step_id)
     if lock.acquire(WAIT_S + ttl_s) is not None:
         lock.release()
-    return release_if_ended(client, run, extra_wait_s=ttl_s)
+    return release_if_ended(client, execution, extra_wait_s=ttl_s)
 
 
-def release_if_ended(client: Client, run: WorkflowRun, *, extra_wait_s: float = 0) -> bool:
+def release_if_ended(client: Client, execution: WorkflowExecution, *, extra_wait_s: float = 0) -> bool:
     """Release the lock if no step is queued or running.  Return whether that is so."""
-    if _has_steps(client, run):
+    if _has_steps(client, execution):
         return False
-    alone = running(client, run).write()
+    alone = running(client, execution).write()
     if alone.acquire(WAIT_S + extra_wait_s) is None:
         return False
     try:
-        holder = client.lock(run.path).holder()
-        if _has_steps(client, run):
+        holder = client.lock(execution.path).holder()
+        if _has_steps(client, execution):
             return False
         # Compare both numbers: a message can outlive its cluster, and the next one has other sessions with the same numbers.
-        if holder is not None and (holder.token, holder.session) == (run.token, run.session):
-            client.end_session(run.session, force=True)
+        if holder is not None and (holder.token, holder.session) == (execution.token, execution.session):
+            client.end_session(execution.session, force=True)
         return True
     finally:
         alone.release(wait=False)
 
 
-def _has_steps(client: Client, run: WorkflowRun) -> bool:
-    listing = client.list_locks(_steps_prefix(run), limit=1, kinds=("value", "lock"))
+def _has_steps(client: Client, execution: WorkflowExecution) -> bool:
+    listing = client.list_locks(_steps_prefix(execution), limit=1, kinds=("value", "lock"))
     return bool(listing.rows) or listing.next is not None
 
 
-def _end_mark(client: Client, run: WorkflowRun, step_id: str) -> DistributedValue:
-    return client.value(f"{ROOT}/{run.id}/ended/{step_id}")
+def _end_mark(client: Client, execution: WorkflowExecution, step_id: str) -> DistributedValue:
+    return client.value(f"{ROOT}/{execution.id}/ended/{step_id}")
 
 
-def _steps_prefix(run: WorkflowRun) -> str:
-    return f"{ROOT}/{run.id}/steps/"
+def _steps_prefix(execution: WorkflowExecution) -> str:
+    return f"{ROOT}/{execution.id}/steps/"

@@ -1,6 +1,6 @@
 """Records each step of a workflow before it is published, and makes the lock last until the step is due.
 
-A step is sent even if the cluster does not answer, or the run has lost its lock: the worker that gets it decides.
+A step is sent even if the cluster does not answer, or the execution has lost its lock: the worker that gets it decides.
 """
 
 import logging
@@ -14,7 +14,15 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from coord_celery.adapter.request import is_reporting_stop
 from coord_celery.adapter.sending import Send
 from coord_celery.messages.headers import random_id
-from coord_celery.messages.stamps import CHORD_UNLOCK, RECEIPT_STAMP, RUN_STAMP, STEP_STAMP, WorkflowRun, stamp_of_call, with_stamps
+from coord_celery.messages.stamps import (
+    CHORD_UNLOCK,
+    RECEIPT_STAMP,
+    STEP_STAMP,
+    WORKFLOW_STAMP,
+    WorkflowExecution,
+    stamp_of_call,
+    with_stamps,
+)
 from coord_celery.publishing.outage import limited_wait
 from coord_celery.workflows import pending
 from coord_celery.workflows.holding import Holding, current
@@ -27,10 +35,10 @@ def send_step(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /, *mo
     """Publish a call with `send`.  If it is a step, record it first."""
     stamp = stamp_of_call(name, args, kwargs, options)
     if not stamp:
-        options.pop(RUN_STAMP, None)
+        options.pop(WORKFLOW_STAMP, None)
         return send(name, args, kwargs, *more, **options)
-    run = WorkflowRun.parse(stamp)
-    parent = current.holding if current.holding is not None and current.holding.run == run else None
+    execution = WorkflowExecution.parse(stamp)
+    parent = current.holding if current.holding is not None and current.holding.execution == execution else None
     is_after_loss = app.coord_link.has_pool_processes or is_reporting_stop.get()
     if parent is not None:
         step_id = parent.id_of_successor(name, options.get("task_id"))
@@ -39,18 +47,18 @@ def send_step(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /, *mo
     else:
         step_id = random_id()
     # `chord_unlock` does not renew the lock: it would poll a chord with a lost member for ever, and so keep the lock for ever.
-    receipt = _record_pending_step(app, run, step_id, _delay_s(app, options), parent, renews=name != CHORD_UNLOCK)
-    stamps = {RUN_STAMP: stamp, STEP_STAMP: step_id, RECEIPT_STAMP: receipt}
+    receipt = _record_pending_step(app, execution, step_id, _delay_s(app, options), parent, renews=name != CHORD_UNLOCK)
+    stamps = {WORKFLOW_STAMP: stamp, STEP_STAMP: step_id, RECEIPT_STAMP: receipt}
     try:
         return send(name, args, kwargs, *more, **with_stamps(options, stamps))
     except Exception:
         if parent is not None:
-            parent.now_or_at_end(lambda: pending.remove(app.coord_link.client(), run, step_id))
+            parent.now_or_at_end(lambda: pending.remove(app.coord_link.client(), execution, step_id))
         raise
 
 
 def _record_pending_step(
-    app: Celery, run: WorkflowRun, step_id: str, delay_s: float, parent: Holding | None, *, renews: bool
+    app: Celery, execution: WorkflowExecution, step_id: str, delay_s: float, parent: Holding | None, *, renews: bool
 ) -> str:
     """Return the step's receipt, or `NO_RECEIPT`."""
     link = app.coord_link
@@ -60,24 +68,24 @@ def _record_pending_step(
 
     def record_late() -> None:
         left_s = max(0.0, due_s - time.monotonic())
-        pending.add_late(link.client(), run, step_id, left_s)
+        pending.add_late(link.client(), execution, step_id, left_s)
         if extends_lock:
-            pending.keep_lock(link.client(), run, left_s)
+            pending.keep_lock(link.client(), execution, left_s)
 
     if link.must_not_block:
         # The worker's main process is publishing the retry or an errback of a killed task, and must not block.
-        pending.in_background(f"a step of the workflow {run.path}", record_late)
+        pending.in_background(f"a step of the workflow {execution.path}", record_late)
         return pending.NO_RECEIPT
     if parent is not None and parent.deferred:  # do not wait for a timeout for each member of a group
         parent.deferred.append(record_late)
         return pending.NO_RECEIPT
     try:
         with limited_wait(link):
-            receipt = pending.add(link.client(), run, step_id, delay_s)
+            receipt = pending.add(link.client(), execution, step_id, delay_s)
             if extends_lock:
-                pending.keep_lock(link.client(), run, delay_s)
+                pending.keep_lock(link.client(), execution, delay_s)
     except errors.CoordError as error:
-        logger.warning("a step of the workflow %s is sent, but its record was not confirmed: %s", run.path, error)
+        logger.warning("a step of the workflow %s is sent, but its record was not confirmed: %s", execution.path, error)
         if parent is not None:
             parent.deferred.append(record_late)
         return pending.NO_RECEIPT

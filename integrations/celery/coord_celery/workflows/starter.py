@@ -2,7 +2,7 @@
 
 The starter is a singleton task whose key is its own task id.  So copies of its message are recognised as those of any guarded task,
 and it can be parked.  Its message is acknowledged when the canvas is published: if its process dies before, it is redelivered,
-waits until the lease of its first run has ended, and starts a second one.
+waits until the lease of its first execution has ended, and starts a second one.
 """
 
 import contextlib
@@ -22,12 +22,13 @@ from coord_celery.adapter.app import has_task
 from coord_celery.cluster.paths import WORKFLOW_TASK
 from coord_celery.errors import CoordUnavailable
 from coord_celery.messages.headers import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, random_id
-from coord_celery.messages.stamps import WorkflowRun, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
+from coord_celery.messages.stamps import WorkflowExecution, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
 from coord_celery.running import finish
 from coord_celery.running.admission import OUTAGE_ERRORS
 from coord_celery.running.decide import Action, Outcome, requeue
 from coord_celery.running.results import has_followers
 from coord_celery.running.run_state import Run
+from coord_celery.running.runner import own_run
 from coord_celery.tasks.own import OwnTask
 from coord_celery.waiting.parking import unpark
 from coord_celery.workflows import calls, pending
@@ -45,8 +46,8 @@ ON_CONFLICT = ("wait", "skip")
 #: The bounds of the option `hold`, in seconds.
 HOLD_S_MIN, HOLD_S_MAX = 10.0, SESSION_TTL_MS_MAX / 1000
 
-#: How long a new run of a workflow waits for the lock before it is skipped, in seconds.  The previous run stores its result just
-#: before it releases the lock.  A caller that has seen that result must not have its next call skipped.
+#: How long a new execution of a workflow waits for the lock before it is skipped, in seconds.  The previous execution stores its
+#: result just before it releases the lock.  A caller that has seen that result must not have its next call skipped.
 SKIP_S = 1.0
 
 #: The options that route a message.
@@ -124,9 +125,9 @@ def register(app: Celery) -> None:
 def start_workflow(self: OwnTask, *args: Any, coord_workflow: dict[str, Any], **kwargs: Any) -> Any:
     """Run a canvas under its lock.  `coord_workflow`: the arguments of `singleton_workflow`.  The others go to the first tasks."""
     name, on_conflict, hold = (coord_workflow[each] for each in ("name", "on_conflict", "hold"))
-    plain, run = plain_copy(coord_workflow["canvas"]), self._own_run
+    plain, run = plain_copy(coord_workflow["canvas"]), own_run(self)
     give_arguments(plain, args, kwargs)
-    if run is None or run.is_call:
+    if run is None or run.is_inline:
         return _run_eagerly(self, signature(plain, app=self.app), name, on_conflict)
     if stamp_in(vars(run.request)):
         raise ValueError(_NESTED_ERROR)
@@ -135,23 +136,23 @@ def start_workflow(self: OwnTask, *args: Any, coord_workflow: dict[str, Any], **
     taken: list[Holding] = []
     is_published = False
     try:
-        _enter_run(run, name, on_conflict, hold, taken)
+        _enter_execution(run, name, on_conflict, hold, taken)
         if not taken:
             logger.info("Workflow %s[%s] skipped: its lock is held", name, run.task_id)
             return None
         request = run.request
         mark([request.chain, request.callbacks, request.errbacks, request.chord], "")
-        mark(plain, taken[0].run.stamp(), _call_stamp(request))
+        mark(plain, taken[0].execution.stamp(), _call_stamp(request))
         try:
-            return _publish(self, taken[0].run, plain)
+            return _publish(self, taken[0].execution, plain)
         except Ignore:
             is_published = True
             raise
     finally:
         try:
-            _leave_run(self.app, taken, is_published=is_published)
+            _leave_execution(self.app, taken, is_published=is_published)
         except SoftTimeLimitExceeded:  # the starter has done its work, and the limit strikes only once
-            _leave_run(self.app, taken, is_published=is_published)
+            _leave_execution(self.app, taken, is_published=is_published)
 
 
 def _call_stamp(request: Any) -> str:
@@ -159,7 +160,7 @@ def _call_stamp(request: Any) -> str:
     return json.dumps({"id": str(request.id), "started": round(time.time(), 3), **of_beat})
 
 
-def _publish(starter: OwnTask, run: WorkflowRun, plain: dict[str, Any]) -> Any:
+def _publish(starter: OwnTask, execution: WorkflowExecution, plain: dict[str, Any]) -> Any:
     """Publish the steps, so that the last one gives the call its result and its followers."""
     request = starter.request
     for task in tasks_of(plain) if request.reply_to else ():
@@ -169,7 +170,7 @@ def _publish(starter: OwnTask, run: WorkflowRun, plain: dict[str, Any]) -> Any:
     has_result = not (isinstance(starter.backend, DisabledBackend) or starter.ignore_result or request.ignore_result)
     if has_result:
         starter.update_state(state=states.STARTED)
-        calls.start(starter.app, run, str(request.id))
+        calls.start(starter.app, execution, str(request.id))
     if (last_of(plain) or {}).get("subtask_type") == "group":
         if not (has_result or has_followers(request)):
             steps.apply_async(root_id=request.root_id)  # `replace` turns a group into a chord, which needs stored results
@@ -189,9 +190,9 @@ def _publish(starter: OwnTask, run: WorkflowRun, plain: dict[str, Any]) -> Any:
     return starter.replace(steps)
 
 
-def _enter_run(run: Run, path: str, on_conflict: str, hold_s: float, taken: list[Holding]) -> None:
-    """Take the lock for a new run, and add its first step, the starter, to `taken`.  Raise if the call must wait."""
-    link = run.task._coord_link
+def _enter_execution(run: Run, path: str, on_conflict: str, hold_s: float, taken: list[Holding]) -> None:
+    """Take the lock for a new execution, and add its first step, the starter, to `taken`.  Raise if the call must wait."""
+    link = run.task.app.coord_link
     try:
         is_new, waits = run.parked_header is None, on_conflict == "wait"
         _take_lock(run, path, hold_s, taken, timeout=0 if waits else SKIP_S)
@@ -208,7 +209,7 @@ def _enter_run(run: Run, path: str, on_conflict: str, hold_s: float, taken: list
         else:
             (holding,) = taken
             holding.enter()
-            pending.add(link.client(), holding.run, holding.step_id)
+            pending.add(link.client(), holding.execution, holding.step_id)
     except OUTAGE_ERRORS as error:
         finish.pass_on(run, requeue(run.options, CoordUnavailable(path, None, errors.failure_reason(error))))
     except errors.CoordError:
@@ -221,22 +222,22 @@ def _take_lock(run: Run, path: str, hold_s: float, taken: list[Holding], *, time
 
     The starter's step is added to `taken` before the hand-off, so that the caller can release the lock after any exception.
     """
-    link, label, id = run.task._coord_link, run.task_id, random_id()
+    link, label, id = run.task.app.coord_link, run.task_id, random_id()
     client = Client(link.settings.cluster, label=label, detached=Detached(f"{pending.ROOT}/{id}"))
     try:
         grant = client.lock(path, label=label, after_parked=run.parked_header is None).acquire(timeout)
         if grant is not None:
-            taken.append(Holding(run.task, WorkflowRun(id, grant.session_id, grant.token, hold_s, path), label, random_id()))
+            taken.append(Holding(run.task, WorkflowExecution(id, grant.session_id, grant.token, hold_s, path), label, random_id()))
             client.hand_off(hold_s)
     finally:
         with contextlib.suppress(errors.CoordError):
             client.close()  # releases the lock, unless it was handed off
 
 
-def _leave_run(app: Celery, taken: list[Holding], *, is_published: bool) -> None:
+def _leave_execution(app: Celery, taken: list[Holding], *, is_published: bool) -> None:
     for holding in taken:
         if is_published:
-            holding.on_late_end = partial(calls.end, app, holding.run)
+            holding.on_late_end = partial(calls.end, app, holding.execution)
             holding.leave()
             calls.after_step(app, holding)
         else:
@@ -246,8 +247,8 @@ def _leave_run(app: Celery, taken: list[Holding], *, is_published: bool) -> None
 def _run_eagerly(task: OwnTask, canvas: Signature, path: str, on_conflict: str) -> Any:
     """Run the canvas in this thread.  Like a singleton task, it takes the lock only with the setting `coord_eager`."""
     with contextlib.ExitStack() as stack:
-        if task._coord_link.eager:
-            lock = task._coord_link.client().lock(path, label=str(task.request.id))
+        if task.app.coord_link.eager:
+            lock = task.app.coord_link.client().lock(path, label=str(task.request.id))
             if lock.acquire(None if on_conflict == "wait" else 0) is None:
                 return None
             stack.callback(lock.release)

@@ -1,7 +1,7 @@
 """What a worker does with the message of a step, whatever the class of its task.
 
 Celery's tracer handles one message: it calls the hooks and the body, stores the result and publishes the successors.  All of that
-is under the lock, because `trace` wraps it.  If the run has lost its lock, or the cluster does not answer, the tracer of a
+is under the lock, because `trace` wraps it.  If the execution has lost its lock, or the cluster does not answer, the tracer of a
 substitute is called instead.  So Celery stores the failure and ends chains and chords as usual, but calls no code of the task.
 
 A worker's main process ends the steps that no tracer ends: revoked, expired and unknown ones, and those whose process was killed.
@@ -22,7 +22,16 @@ from coord_celery.adapter.tracer import Tracer, attach, error_of, has_succeeded,
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
-from coord_celery.messages.stamps import CALL_STAMP, CHORD_UNLOCK, RECEIPT_STAMP, STEP_STAMP, WorkflowRun, mark, stamp_in, unmark
+from coord_celery.messages.stamps import (
+    CALL_STAMP,
+    CHORD_UNLOCK,
+    RECEIPT_STAMP,
+    STEP_STAMP,
+    WorkflowExecution,
+    mark,
+    stamp_in,
+    unmark,
+)
 from coord_celery.pool import arrival_order
 from coord_celery.pool.stoppable import Stopped
 from coord_celery.pool.visibility import hidden_pool_error
@@ -63,7 +72,7 @@ def check_workflow(task: Task) -> None:
     working.  Raises `CoordUnavailable` if the cluster does not answer.
     """
     if stamp := stamp_in(vars(task.request)):
-        WorkflowRun.parse(stamp).check(task.app.coord_link.client())
+        WorkflowExecution.parse(stamp).check(task.app.coord_link.client())
 
 
 def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request: Any) -> Any:
@@ -72,7 +81,7 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
     if not stamp:
         return tracer(uuid, args, kwargs, request)
     try:
-        run = WorkflowRun.parse(stamp)
+        execution = WorkflowExecution.parse(stamp)
     except ValueError:
         error = LockLost(str(stamp), None, "the stamp of its workflow cannot be read")
         substitute = _build_substitute_tracer(task, partial(_fail_step, error, request))
@@ -80,8 +89,8 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
 
     step_id = stamp_in(request, STEP_STAMP)
     receipt = stamp_in(request, RECEIPT_STAMP)
-    holding = Holding(task, run, str(uuid), step_id, receipt)
-    holding.on_late_end = partial(calls.end, task.app, run)
+    holding = Holding(task, execution, str(uuid), step_id, receipt)
+    holding.on_late_end = partial(calls.end, task.app, execution)
     try:
         substitute_if_refused = _admit_step(task, holding, request)
         if not isinstance(task, GuardedTask):
@@ -117,7 +126,9 @@ def _trace_and_propagate_failure(task: Task, tracer: Tracer, uuid: str, args: An
                 failures.after_failure(task.backend, chain, error)
             failures.after_member(task.backend, body)
             if (task.ignore_result or request.get("ignore_result")) and current.holding is not None:
-                current.holding.now_or_at_end(partial(calls.after_ignored_result, task.app, current.holding.run, str(uuid), error))
+                current.holding.now_or_at_end(
+                    partial(calls.after_ignored_result, task.app, current.holding.execution, str(uuid), error)
+                )
 
     try:
         outcome = tracer(uuid, args, kwargs, request)
@@ -150,17 +161,17 @@ def _admit_step(task: Task, holding: Holding, request: dict[str, Any]) -> Tracer
     except errors.CoordError as error:
         holding.comes_again = True
         reason = errors.failure_reason(error)
-        tracer = _build_substitute_tracer(task, partial(_requeue_step, CoordUnavailable(holding.run.path, None, reason)))
+        tracer = _build_substitute_tracer(task, partial(_requeue_step, CoordUnavailable(holding.execution.path, None, reason)))
         return _with_details(tracer, Details(not_run=True, comes_again=True, reason=reason))
     if link.is_hidden:  # only now, because a copy must not fail a step that runs elsewhere
         return _build_substitute_tracer(task, partial(_fail_step, hidden_pool_error(task.name), request))
-    request[TOKEN] = holding.run.token
+    request[TOKEN] = holding.execution.token
     mark_replacements(task)
     return None
 
 
 def mark_replacements(task: Task) -> None:
-    """Make the tasks that replace this one steps of the run in their thread, if there is one."""
+    """Make the tasks that replace this one steps of the execution in their thread, if there is one."""
     wrap_on_replace(task, _on_replace)
 
 
@@ -168,7 +179,7 @@ def _on_replace(task: Task, replace: Callable[[Any], Any], sig: Any) -> Any:
     request = task.request
     holding = current.holding
     if holding is not None and holding.task_id == str(request.id):
-        stamp = holding.run.stamp()
+        stamp = holding.execution.stamp()
     else:
         stamp = stamp_in(vars(request))
 
@@ -185,7 +196,7 @@ def _on_replace(task: Task, replace: Callable[[Any], Any], sig: Any) -> Any:
 
 
 def _build_substitute_tracer(task: Task, body: Callable[[Task], NoReturn]) -> Tracer:
-    return substitute_tracer(task, body, _coord_link=task.app.coord_link, coord_options=SingletonOptions())
+    return substitute_tracer(task, body, coord_options=SingletonOptions())
 
 
 def _with_details(tracer: Tracer, details: Details) -> Tracer:
@@ -271,18 +282,18 @@ def on_discarded(app: Celery, message: Any, unknown_task: str | None) -> None:
 def _end_step(app: Celery, fields: dict[str, Any]) -> None:
     link = app.coord_link
     try:
-        run = WorkflowRun.parse(stamp_in(fields))
+        execution = WorkflowExecution.parse(stamp_in(fields))
         step_id = stamp_in(fields, STEP_STAMP)
     except ValueError:
         return
 
     def act() -> None:
         if isinstance(step_id, str):
-            pending.remove_ended(link.client(), run, step_id, stamp_in(fields, RECEIPT_STAMP))
-            is_run_over = pending.release_after_step(link.client(), run, step_id)
+            pending.remove_ended(link.client(), execution, step_id, stamp_in(fields, RECEIPT_STAMP))
+            is_execution_over = pending.release_after_step(link.client(), execution, step_id)
         else:
-            is_run_over = pending.release_if_ended(link.client(), run)
-        if is_run_over:
-            calls.end(app, run)
+            is_execution_over = pending.release_if_ended(link.client(), execution)
+        if is_execution_over:
+            calls.end(app, execution)
 
-    pending.in_background(f"the lock of the workflow {run.path}", act)
+    pending.in_background(f"the lock of the workflow {execution.path}", act)

@@ -299,10 +299,10 @@ def test_idle_debounce_keys_count_towards_the_consoles_read_limit(stage, console
 
 
 async def _stand_by(client):
-    porter = client.lock(app_path("shop", "porter"))
-    _stand_by.waiting = asyncio.create_task(porter.acquire())
+    dispatcher_lock = client.lock(app_path("shop", "porter"))
+    _stand_by.waiting = asyncio.create_task(dispatcher_lock.acquire())
     _stand_by.waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
-    while not await porter.waiters():  # noqa: ASYNC110 - the cluster has no event for it
+    while not await dispatcher_lock.waiters():  # noqa: ASYNC110 - the cluster has no event for it
         await asyncio.sleep(0.01)
 
 

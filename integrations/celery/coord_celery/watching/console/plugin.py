@@ -59,9 +59,9 @@ class CeleryPlugin(Plugin):
     def owns_lot(self, lot: str) -> bool:
         return _LOT_PATTERN.fullmatch(lot) is not None
 
-    def label_of(self, piece_id: str) -> str:
-        task_id = paths.task_id_of(piece_id)
-        if paths.is_spare(piece_id):
+    def label_of(self, parked_id: str) -> str:
+        task_id = paths.task_id_of(parked_id)
+        if paths.is_spare(parked_id):
             return f"a spare call for {task_id}"
         return task_id
 

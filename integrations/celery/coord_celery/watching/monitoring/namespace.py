@@ -16,7 +16,7 @@ from coord_celery.watching.monitoring.snapshot import Gate, Snapshot
 from coord_celery.watching.monitoring.states import RECENT_S, Liveness, tasks_of
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
-from coord_celery.watching.monitoring.workflows import as_one_run, is_open
+from coord_celery.watching.monitoring.workflows import as_whole_workflow, is_open
 from coord_core import GroupStatus
 
 
@@ -138,7 +138,7 @@ class Namespace:
             if task.name != WORKFLOW_TASK:
                 continue
             if is_open(task) or self._has_returned_early(task):
-                self.tasks[index] = as_one_run(task, self.steps.get(task.id, ()), holders, self.snapshot)
+                self.tasks[index] = as_whole_workflow(task, self.steps.get(task.id, ()), holders, self.snapshot)
 
     def _has_returned_early(self, call: TaskInfo) -> bool:
         """Whether the success of a workflow's call is that of the task that started the steps, and not that of the last step."""

@@ -147,7 +147,7 @@ class Holding:
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    piece_id: str
+    parked_id: str
     #: The path of the lock or semaphore that the task waits for.
     path: str
     since: float
@@ -226,7 +226,7 @@ class Snapshot:
         if not self.parked:
             return {}
         known_ids = {*known, *self.reserved}
-        return {paths.task_id_of(parked.piece_id, known_ids): parked for parked in reversed(self.parked)}
+        return {paths.task_id_of(parked.parked_id, known_ids): parked for parked in reversed(self.parked)}
 
     def has_dispatcher(self, path: str) -> bool:
         return path not in self.gates or self.gates[path].has_dispatcher
@@ -390,9 +390,9 @@ async def _read_queue(
 
     if not quota:
         return
-    pieces = [piece for piece in await lot.waiting(queue.key, quota) if not paths.is_spare(piece.id)]
-    for position, piece in enumerate(pieces):
-        snapshot.parked.append(Parked(piece.id, path, since=time.time() - piece.since, position=position))
+    entries = [entry for entry in await lot.waiting(queue.key, quota) if not paths.is_spare(entry.id)]
+    for position, entry in enumerate(entries):
+        snapshot.parked.append(Parked(entry.id, path, since=time.time() - entry.since, position=position))
 
 
 async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> None:

@@ -1,4 +1,4 @@
-"""A workflow is one run: its call has the state of the whole workflow, and not that of the task that has started it.
+"""The call of a workflow has the state of the whole workflow, and not that of the task that has started it.
 
 The last step has the id of the call, so its end is the call's.  Until then, the first line that applies decides:
 
@@ -44,7 +44,7 @@ def is_open(task: TaskInfo) -> bool:
     return task.name == WORKFLOW_TASK and task.state is State.REPLACED and task.key.startswith("/")
 
 
-def as_one_run(call: TaskInfo, steps: Sequence[TaskInfo], holders: Mapping[str, str], snapshot: Snapshot) -> TaskInfo:
+def as_whole_workflow(call: TaskInfo, steps: Sequence[TaskInfo], holders: Mapping[str, str], snapshot: Snapshot) -> TaskInfo:
     """Return a workflow's call with the state of the whole workflow.
 
     `call`: one that `is_open`, or that has returned before its steps ran.

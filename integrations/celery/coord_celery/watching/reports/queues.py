@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from coord_celery.brokers import connections
 from coord_celery.brokers.redis.adapter.full import warn_full
 from coord_celery.cluster.paths import app_path, task_prefixes
-from coord_celery.definition.limit import limits_of, rate_text
+from coord_celery.definition.limit import fill_s, limits_of, rate_text, root_of
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.watching.reports.outcomes import text_of
 from coord_celery.watching.reports.queue_lengths import Length, QueueLengths
@@ -307,7 +307,7 @@ def _shared_limits(app: Celery, options_by_task: Mapping[str, Any]) -> Iterator[
     for path, limit in sorted(limits_of(app).items()):
         tasks = []
         for name, options in options_by_task.items():
-            if any(task_limit._root == path for task_limit in options.limits):
+            if any(root_of(task_limit) == path for task_limit in options.limits):
                 tasks.append(name)
 
         yield LimitReport(
@@ -317,7 +317,7 @@ def _shared_limits(app: Celery, options_by_task: Mapping[str, Any]) -> Iterator[
             limit=int(limit.limit or 0),
             rate=str(limit.rate_limit or ""),
             has_keys=limit.key is not None,
-            fill_s=limit._fill_s,
+            fill_s=fill_s(limit),
             tasks=tuple(tasks[:_TASKS_MAX]),
         )
 
@@ -336,7 +336,7 @@ def _task_limits(options_by_task: Mapping[str, Any]) -> Iterator[LimitReport]:
             path=permits_prefix.removesuffix("/"),
             limit=fixed_size,
             rate=rate_text(rate),
-            has_keys=options.key is not None or options._key_names != (),
+            has_keys=options.key is not None or options.rules.key_names != (),
             tasks=(name,),
         )
 

@@ -10,7 +10,7 @@ from coord_celery.brokers.connections import TIMEOUT_S, close_spare_socket
 from coord_celery.brokers.redis.adapter.leases import Coverage, Lease, LeaseStore, app_id
 from coord_celery.brokers.redis.redelivery.renewing import Renewer
 from coord_celery.brokers.redis.support import RedisSupportStep
-from coord_celery.messages.stamps import RUN_STAMP
+from coord_celery.messages.stamps import WORKFLOW_STAMP
 
 
 class RenewerStep(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -66,6 +66,6 @@ def _new_renewer(consumer: Any, channel: Any) -> Renewer:
     coverage = None
     if not settings.leases_plain_tasks:
         guarded = tuple(name for name, task in app.tasks.items() if hasattr(type(task), "coord_options"))
-        coverage = Coverage(guarded, RUN_STAMP)
+        coverage = Coverage(guarded, WORKFLOW_STAMP)
     lease = Lease.new(consumer.hostname, settings.redeliver_after_s, app_id(app.main, channel))
     return Renewer(lease, app.coord_link.renewals(), pool_of(consumer.controller), coverage)
