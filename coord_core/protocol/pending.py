@@ -81,6 +81,7 @@ class KeepDuplicate(OperationStruct, frozen=True, tag=81):
     """Keep a call in case the message of a queued task is lost, unless one is kept already.  Answers `CallPut`.
 
     The call counts as sent, and ends with the value that marks the task as queued.  Its ticket is the version of that value.
+    If the answer is SEND, the cluster has written the call's marker, and the publisher sends the call as a copy.
     """
 
     path: str

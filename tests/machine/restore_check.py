@@ -45,6 +45,7 @@ SMALL_LIMITS = {
     "parking.scheduler.COLLECT_MS_MIN": 100,
     "parking.scheduler.MISSES_MAX": 1,
     "parking.scheduler.MOVES_MAX": 1,
+    "pending.keys.OVERTAKEN_MS": 20,
     "pending.keys.SEND_PAUSE_MS_MIN": 50,
     "pending.outboxes.COPIES_MAX": 2,
     "pending.outboxes.MESSAGES_BYTES_MAX": 300,

@@ -139,6 +139,8 @@ PENDING_BYTES_MAX = 256 * 1024 * 1024
 PENDING_KEYS_KEPT = 200_000
 #: While a message of a key is on its way, the next one is sent after a pause, which doubles between these bounds.
 SEND_PAUSE_MS_MIN, SEND_PAUSE_MS_MAX = 1_000, 32_000
+#: A firm call of which the cluster has only the id counts as lost this long after a later message has arrived.
+OVERTAKEN_MS = 30_000
 #: Calls that have ended are handed out at multiples of this time.
 ENDED_BATCH_MS = 500
 #: One `ResendCalls` passes over at most this many calls whose jobs are parked.

@@ -5,6 +5,7 @@ Rules:
 - The *newest* call may start.  The *previous* one may start only if it is *firm*.  Otherwise it is kept in case the newest one is
   deleted.
 - A call becomes firm when a later one comes, if the key would starve otherwise, or if the later one expires first.
+- A key has one firm call.  It gives way only to a call that expires later, or if it is lost and cannot be resent.
 - The call that has started last may start again, as a retry or after an interruption, unless a call without a window replaces it.
 """
 
@@ -12,7 +13,7 @@ from typing import ClassVar
 
 import msgspec
 
-from coord_core.machine.base.bounds import NUMBER_MAX, SEND_PAUSE_MS_MAX, SEND_PAUSE_MS_MIN
+from coord_core.machine.base.bounds import NUMBER_MAX, OVERTAKEN_MS, SEND_PAUSE_MS_MAX, SEND_PAUSE_MS_MIN
 from coord_core.machine.base.names import Named
 from coord_core.protocol.pending import PendingCall
 
@@ -34,6 +35,8 @@ class Call(msgspec.Struct, array_like=True, gc=False):
     was_sent: bool = False
     copies: int = 0
     is_firm: bool = False
+    #: When a firm call that cannot be resent counts as lost, because later messages have arrived.
+    lost_ms: int = NUMBER_MAX
     #: See `KeepDuplicate`.
     outlives_value: bool = False
 
@@ -66,6 +69,7 @@ class Key(Named):
         "previous",
         "project",
         "quiet_until_ms",
+        "sent",
         "started",
         "started_task_id",
     )
@@ -84,7 +88,8 @@ class Key(Named):
         self.started = 0
         self.started_task_id = ""
         self.ended = 0
-        #: While messages are on their way: when the next one may be sent, and the pause that ends then.
+        #: While messages are on their way: the ticket of the last one, when the next one may be sent, and the pause that ends then.
+        self.sent = 0
         self.quiet_until_ms = 0
         self.pause_ms = 0
         #: Whether an outdated message was refused since the last start.
@@ -103,6 +108,11 @@ class Key(Named):
     def calls(self) -> list[Call]:
         """Its calls, the oldest first."""
         return [call for call in (self.previous, self.newest) if call is not None]
+
+    @property
+    def is_forgettable(self) -> bool:
+        """Whether no run depends on a message of the key."""
+        return not any(call.given.message and self.may_run(call) for call in self.calls)
 
     def find(self, ticket: int) -> Call | None:
         return next((call for call in self.calls if call.ticket == ticket), None)
@@ -146,10 +156,17 @@ class Key(Named):
             self.newest = call
             return []
 
+        if (
+            older.sent_ms is None and call.due_ms <= now_ms
+        ):  # keep the place in the outbox, or constant calls never get to its front
+            call.due_ms = min(call.due_ms, older.due_ms)
         is_firm = call.expires < older.expires or self._is_newest_protected(now_ms)
         self.newest = call
-        shares_result = older.given.task_id == call.given.task_id
-        if not is_firm and (shares_result or self._has_firm_call):
+
+        firm = self._firm_call
+        if firm is not None and not (is_firm and firm.expires < older.expires):
+            return [older]
+        if not is_firm and older.given.task_id == call.given.task_id:
             return [older]
 
         ended = [] if self.previous is None else [self.previous]
@@ -158,13 +175,13 @@ class Key(Named):
         return ended
 
     @property
-    def _has_firm_call(self) -> bool:
-        return self.previous is not None and self.previous.is_firm
+    def _firm_call(self) -> Call | None:
+        return self.previous if self.previous is not None and self.previous.is_firm else None
 
     def _is_newest_protected(self, now_ms: int) -> bool:
         """Whether the newest call has to run even if a later one comes.  One such call is enough to keep the key from starving."""
         call = self.newest
-        if call is None or self._has_firm_call:
+        if call is None or self._firm_call is not None:
             return False
         if call.is_firm:
             return True
@@ -185,15 +202,27 @@ class Key(Named):
 
     def on_sent(self, call: Call, now_ms: int) -> None:
         if not call.was_sent:
+            self.sent = max(self.sent, call.ticket)
             self.pause_ms = min(max(2 * self.pause_ms, SEND_PAUSE_MS_MIN), SEND_PAUSE_MS_MAX)
             self.quiet_until_ms = now_ms + self.pause_ms
         call.mark_sent(now_ms)
         self.has_waited = False
 
-    def on_arrival(self) -> None:
-        """A message has reached a worker, so the next one need not pause."""
-        self.pause_ms = 0
-        self.quiet_until_ms = 0
+    def on_arrival(self, ticket: int) -> None:
+        """A message has reached a worker.  If it was the last one, the next one need not pause."""
+        if ticket >= self.sent:
+            self.pause_ms = 0
+            self.quiet_until_ms = 0
+
+    def on_refused(self, ticket: int, now_ms: int) -> None:
+        """An outdated message has reached a worker.  If it has overtaken that of the firm call, that one may be lost."""
+        self.on_arrival(ticket)
+        firm = self._firm_call
+        if firm is None or firm.ticket > ticket or firm.given.message:
+            return
+        firm.lost_ms = min(firm.lost_ms, now_ms + OVERTAKEN_MS)
+        if firm.lost_ms <= now_ms:
+            firm.is_firm = False
 
     # --- starting ----------------------------------------------------------------------------------------------------------------
 
@@ -209,6 +238,16 @@ class Key(Named):
             return later is None or later.has_window
         return later is None and ticket > self.ended
 
+    def successor(self, ticket: int, task_id: str) -> str:
+        """Return the task that does the work of an outdated message; "" if there is none."""
+        if any(call.given.task_id == task_id for call in self.calls):
+            return task_id
+        if ticket < self.started:
+            return self.started_task_id
+        if ticket > self.started and task_id == self.started_task_id:  # an earlier call of its window has started
+            return task_id
+        return "" if self.newest is None else self.newest.given.task_id
+
     def start(self, ticket: int, task_id: str) -> list[Call]:
         """Record that a message has started, and return the earlier calls, which end."""
         if ticket < self.started:  # a worker that does not ask for the order has started it
@@ -216,7 +255,7 @@ class Key(Named):
         self.started = ticket
         self.started_task_id = task_id
         self.is_starved = False
-        self.on_arrival()
+        self.on_arrival(ticket)
 
         over = [call for call in self.calls if call.ticket <= ticket]
         for call in over:
@@ -257,6 +296,7 @@ class KeyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     started: int
     started_task_id: str
     ended: int
+    sent: int
     quiet_until_ms: int
     pause_ms: int
     is_starved: bool

@@ -34,6 +34,7 @@ from coord_core.protocol.pending import (
     CallsTaken,
     OutboxInfo,
     OutboxState,
+    PendingCall,
     ResendCalls,
     RouteState,
     SettleCalls,
@@ -101,9 +102,7 @@ class Outboxes(WithoutHolders):
         now_ms = self._entry.time_ms
         is_copy = call.was_sent
         has_waited = not is_copy and (key.has_waited or key.is_starved or call.due_ms > call.since_ms)
-        may_be_sent = not is_copy or self._write_marker(call)
-        if self._tables.find(key.path) is not key:  # the marker has overwritten the value to which the call belongs
-            return None
+        may_be_sent = not is_copy or write_marker(self._values, call.given) is None
 
         with self._tables.changing(key):
             if not is_copy and self._tables.wait_for_lock(key, call.given):
@@ -113,11 +112,6 @@ class Outboxes(WithoutHolders):
             if call.copies >= COPIES_MAX:
                 key.remove(call)
         return taken if may_be_sent else None
-
-    def _write_marker(self, call: Call) -> bool:
-        if not call.given.marker:
-            return True
-        return not isinstance(self._values.put(ValueSet(call.given.marker, SENT_AGAIN, SENT_AGAIN_MS, expected=0)), Failed)
 
     def _take_ended(self, operation: TakeCalls) -> CallsTaken:
         taken: list[TakenCall] = []
@@ -227,3 +221,11 @@ class Outboxes(WithoutHolders):
         for row in found:
             self._tables.restore_ended(EndedCall(*msgspec.structs.astuple(row)))
         return len(found)
+
+
+def write_marker(values: Values, call: PendingCall) -> Failed | None:
+    """Record that a call is sent a second time, unless its marker has a value.  After a failure, it must not be sent."""
+    if not call.marker:
+        return None
+    answer = values.put(ValueSet(call.marker, SENT_AGAIN, SENT_AGAIN_MS, expected=0))
+    return answer if isinstance(answer, Failed) else None

@@ -1,9 +1,10 @@
 """The operations with which publishers and workers change the pending calls of a key.  `keys` has the rules for their order.
 
 Rules:
-- A call is never refused for lack of room.  Its publisher then sends it, and the key has only its id.
+- A call is not refused if there is no room for its message.  Its publisher then sends it, and the key has only its id.
 - A call that a publisher registers has a ticket from before it was sent.  So it replaces only earlier calls, and only once it is
   sent.
+- A key has ordered calls or a duplicate.  While a deploy changes that, publishers send the calls of the other kind.
 - Calls belong to no session.
 """
 
@@ -20,6 +21,7 @@ from coord_core.machine.base.resources import OperationHandler, QueryHandler, St
 from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.pending.keys import Call, Key, KeyRow, key_row, restored_key
+from coord_core.machine.pending.outboxes import write_marker
 from coord_core.machine.pending.tables import PendingTables
 from coord_core.machine.values.values import Value, Values
 from coord_core.protocol.base import PATH_BYTES_MAX
@@ -58,7 +60,7 @@ _decode = msgspec.msgpack.Decoder(list[KeyRow]).decode
 
 #: The approximate size of a key and of a call in a snapshot, without the path and the message.
 _KEY_BYTES, _CALL_BYTES = 128, 384
-#: The most that a listing needs for a key besides its messages.
+#: About what a listing needs for a key besides its texts and messages.
 _LISTED_BYTES = 64
 
 
@@ -86,7 +88,7 @@ class Pending(WithoutHolders):
     # --- publishers --------------------------------------------------------------------------------------------------------------
 
     def _put(self, attachment: Attachment, request: RequestNumber, operation: PutCall) -> Result:
-        key = self._check_put(operation) or self._key_for(operation.path, operation.outbox, is_duplicate=False)
+        key = self._check_put(operation) or self._key_for(operation.path, operation.outbox)
         if isinstance(key, Failed):
             return key
         now_ms = self._entry.time_ms
@@ -95,18 +97,20 @@ class Pending(WithoutHolders):
         if operation.ticket:
             return self._register(key, operation, call)
 
+        delay_ms = call.due_ms - now_ms
+        if key is not None and key.is_duplicate:
+            return CallPut(SEND_AND_REGISTER, call.ticket, delay_ms)
         if key is not None and key.project not in ("", *operation.projects):
             return CallRefused(key.project, _task_id_of(window))
         if operation.window not in (None, _task_id_of(window)):
             return CallRefused(operation.projects[0], _task_id_of(window))
 
-        delay_ms = call.due_ms - now_ms
         is_idle = key is None or not key.calls
         if is_idle and not (call.has_window or delay_ms or self.tables.is_locked(call.given)):
             call.forget_message()
             self._add(key, operation, call)
             return CallPut(SEND, call.ticket)
-        if not (call.given.message and self.tables.has_room_for(call.given)):
+        if not self.tables.can_keep(call.given):
             return CallPut(SEND_AND_REGISTER, call.ticket, delay_ms)
         self._add(key, operation, call)
         return CallPut(KEPT, call.ticket, delay_ms)
@@ -146,7 +150,7 @@ class Pending(WithoutHolders):
                 self.tables.wait_for_lock(key, call.given)
 
     def _keep_duplicate(self, attachment: Attachment, request: RequestNumber, operation: KeepDuplicate) -> Result:
-        key = _check_call(operation) or self._key_for(operation.path, operation.outbox, is_duplicate=True)
+        key = _check_call(operation) or self._key_for(operation.path, operation.outbox)
         if isinstance(key, Failed):
             return key
         value = self._values.read(operation.path)
@@ -154,11 +158,14 @@ class Pending(WithoutHolders):
             return value
         if value.version != operation.version or self._names.look_up(operation.path) is None:
             return CallPut(GONE, 0)
-        if key is not None:
+        if key is not None and key.is_duplicate:
             return CallPut(KEPT, value.version)
-        if not (operation.call.message and self.tables.has_room_for(operation.call)):
-            return CallPut(SEND, value.version)
+        is_path_free = key is None or key.is_forgettable
+        if not (is_path_free and self.tables.can_keep(operation.call)):
+            return write_marker(self._values, operation.call) or CallPut(SEND, value.version)
 
+        if key is not None:
+            self.tables.forget(key.path)
         now_ms = self._entry.time_ms
         call = Call(value.version, operation.call, now_ms, now_ms + operation.delay_ms, outlives_value=operation.outlives_value)
         call.mark_sent(call.due_ms)
@@ -178,13 +185,13 @@ class Pending(WithoutHolders):
             if has_expired and call.outlives_value:
                 self.tables.end(key, call, EXPIRED)
 
-    def _key_for(self, path: str, outbox: str, *, is_duplicate: bool) -> Key | Failed | None:
+    def _key_for(self, path: str, outbox: str) -> Key | Failed | None:
         """Return the key for a new call; None if it has to be created."""
         key = self.tables.find(path)
         if key is None:
             return self._names.check_capacity(1, 2 * PATH_BYTES_MAX)
-        if key.is_duplicate != is_duplicate or (key.calls and key.outbox != outbox):
-            return failures.invalid("path", "has pending calls of another kind, or of another outbox")
+        if key.calls and key.outbox != outbox:
+            return failures.invalid("path", "has pending calls of another outbox")
         return key
 
     def _check_put(self, operation: PutCall) -> Failed | None:
@@ -210,7 +217,7 @@ class Pending(WithoutHolders):
         with self.tables.changing(key):
             for call in calls:
                 key.remove(call)
-            key.on_arrival()
+                key.on_arrival(call.ticket)
         return CallsChanged(tuple(call.ticket for call in calls))
 
     def _revoke(self, attachment: Attachment, request: RequestNumber, operation: RevokeCalls) -> Result:
@@ -242,18 +249,13 @@ class Pending(WithoutHolders):
             return None
 
         with self.tables.changing(key):
-            key.on_arrival()
+            key.on_refused(ticket, self._entry.time_ms)
             if (call := key.find(ticket)) is not None:
                 key.remove(call)
                 self.tables.end(key, call, REPLACED)
             if key.newest is not None and not self.tables.is_locked(key.newest.given):
                 key.is_starved = True
-
-        if key.has_task(task_id):
-            return task_id
-        if key.started > ticket:
-            return key.started_task_id
-        return _task_id_of(key.newest)
+        return key.successor(ticket, task_id)
 
     def on_started(self, path: str, ticket: int, task_id: str, *, in_order: bool) -> None:
         if not 0 < ticket < self._entry.index:
@@ -272,7 +274,7 @@ class Pending(WithoutHolders):
         return None if key is None or key.is_duplicate else key
 
     def _is_free(self, path: str) -> bool:
-        return failures.check_path(path) is None and self._key_for(path, outbox="", is_duplicate=False) is None
+        return failures.check_path(path) is None and self._key_for(path, outbox="") is None
 
     # --- queries -----------------------------------------------------------------------------------------------------------------
 
@@ -345,6 +347,8 @@ class Pending(WithoutHolders):
 
 def _is_latest(key: Key, ticket: int, *, is_retry: bool) -> bool:
     """Whether a call that is sent with this ticket has yet to start, and no later one is known."""
+    if key.is_duplicate:
+        return False
     if key.newest is not None and key.newest.ticket >= ticket:
         return False
     if is_retry:

@@ -42,7 +42,7 @@ class PendingTables:
         self.by_task_id: SortedList[tuple[str, str, int, str]] = SortedList()
         #: The keys that have a call.
         self.paths: SortedList[str] = SortedList()
-        #: The keys without a message, by their last change.
+        #: The keys on whose messages no run depends, by their last change.
         self.forgettable: SortedList[tuple[int, str]] = SortedList()
         #: The number and the size of the messages of pending and ended calls.
         self.messages = 0
@@ -58,7 +58,10 @@ class PendingTables:
         call = self._names.look_up(ended_name(path, ticket))
         return call if isinstance(call, EndedCall) else None
 
-    def has_room_for(self, call: PendingCall) -> bool:
+    def can_keep(self, call: PendingCall) -> bool:
+        """Whether the call has a message, and there is room for it."""
+        if not call.message:
+            return False
         return self.messages < PENDING_MESSAGES_MAX and self.bytes + _size_of(call) <= PENDING_BYTES_MAX
 
     def lane(self, outbox: str, route: str, lane: int) -> Iterator[Place]:
@@ -99,14 +102,18 @@ class PendingTables:
             if not is_postponed:
                 self._announce(place)
         if len(self.forgettable) > PENDING_KEYS_KEPT:
-            self._forget_oldest()
+            _, oldest = next(self.forgettable.since())
+            self.forget(oldest)
 
-    def _forget_oldest(self) -> None:
-        _, path = next(self.forgettable.since())
+    def forget(self, path: str) -> None:
+        """Remove a key that is forgettable."""
         key = self._names.get_for_update(name_of(path))
         assert isinstance(key, Key)
         self._remove(key)
         self._names.drop(key.name)
+        if (replaced := key.previous) is not None:
+            key.remove(replaced)
+            self.end(key, replaced, REPLACED)
 
     def _add(self, key: Key) -> list[Place]:
         places = _places_of(key)
@@ -117,7 +124,7 @@ class PendingTables:
             self._count(call, 1)
         if key.calls:
             self.paths.add(key.path)
-        if _is_forgettable(key):
+        if key.is_forgettable:
             self.forgettable.add((key.changed, key.path))
         if key.awaited_lock:
             self._entry.awaited_locks.callbacks[key.awaited_lock] = partial(self._on_lock_changed, key)
@@ -132,7 +139,7 @@ class PendingTables:
             self._count(call, -1)
         if key.calls:
             self.paths.remove(key.path)
-        if _is_forgettable(key):
+        if key.is_forgettable:
             self.forgettable.remove((key.changed, key.path))
         if key.awaited_lock:
             del self._entry.awaited_locks.callbacks[key.awaited_lock]
@@ -217,7 +224,7 @@ class PendingTables:
         assert list(self.places.since()) == sorted([*places, *map(_place_of_ended, ended)])
         assert list(self.by_task_id.since()) == sorted(_task_row(key, call) for key, call in calls)
         assert list(self.paths.since("")) == sorted(key.path for key in keys if key.calls)
-        assert list(self.forgettable.since()) == sorted((key.changed, key.path) for key in keys if _is_forgettable(key))
+        assert list(self.forgettable.since()) == sorted((key.changed, key.path) for key in keys if key.is_forgettable)
         assert len(self.forgettable) <= PENDING_KEYS_KEPT
 
         sizes = [_size_of(call.given) for _, call in calls if call.given.message]
@@ -249,10 +256,6 @@ def _places_of(key: Key) -> list[Place]:
 
 def _place_of_ended(call: EndedCall) -> Place:
     return call.outbox, call.route, ENDED, call.due_ms, call.ticket, call.path
-
-
-def _is_forgettable(key: Key) -> bool:
-    return not any(call.given.message for call in key.calls)
 
 
 def _size_of(call: PendingCall) -> int:
