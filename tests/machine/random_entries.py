@@ -148,7 +148,8 @@ class Everything:
         name, sender = draw.choice("abc"), Sender("root", draw.choice(("", "", "1" * 64)), self._time_ms)
         rights = draw.choice((None, "use", "admin")), draw.choice((None, (), ("/a",))), draw.choice((None, 0, self._time_ms + 999))
         add = AddAccess(name, (draw.choice("12345678") * 64,), *rights, sender=sender)
-        return draw.choice((add, add, add, RevokeAccess(name, draw.random() < 0.5, sender), RecordCredentials((name,))))
+        revoke = RevokeAccess(name, draw.random() < 0.5, sender)
+        return draw.choice((add, add, add, revoke, revoke, RecordCredentials((name,))))
 
     def _lose_writes(self) -> Command:
         if self.random.random() < 0.5:

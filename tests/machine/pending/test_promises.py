@@ -113,16 +113,17 @@ def run(seed, monkeypatch):
     return world.checks.seen
 
 
-def test_promises_hold_despite_faults(monkeypatch):
+@pytest.mark.more
+def test_promises_hold_in_seeds_that_cover_each_kind_of_event(monkeypatch):
     seen = sum((run(seed, monkeypatch) for seed in range(1, 21)), Counter())
     wanted = {"kept", "send", "send and register", "joined", "deleted", "revoked", "copy", "started as a copy"}
     wanted |= {"duplicate: kept", "duplicate: send", "ended: replaced", "ended: revoked", "blocked: replaced", "blocked: done"}
     assert wanted - set(seen) == set(), "too little for a verdict"
 
 
-@pytest.mark.slow
+@pytest.mark.quick(4, more=0)
 @pytest.mark.parametrize("seed", range(21, 300))
-def test_promises_hold_with_further_seeds(seed, monkeypatch):
+def test_promises_hold_despite_faults(seed, monkeypatch):
     assert run(seed, monkeypatch)["started"] > 0
 
 
@@ -167,6 +168,7 @@ def test_purge_of_a_firm_message_starves_no_key(large):
     assert world.starts(REPLACE)
 
 
+@pytest.mark.more
 def test_messages_that_overtake_each_other_starve_no_key():
     world = World(Settings(backlog_ms=1_000, jitter_ms=3_000, large=1.0), poll_ms=1)
     call_constantly(world, REPLACE, 20_000, every_ms=20)
