@@ -4,6 +4,7 @@ import json
 import pickle
 import time
 from collections import defaultdict
+from contextlib import closing
 from datetime import datetime
 
 from celery.app.trace import build_tracer
@@ -14,7 +15,10 @@ from coord_celery.adapter.tracer import wrap_tracer
 from coord_celery.beat.due_times import milliseconds
 from coord_celery.messages.headers import RECEIVED
 from coord_celery.messages.task_message import receive
+from coord_celery.pending.dispatcher import Outbox
+from coord_celery.pending.stored import pending_calls
 from coord_celery.waiting.parking import decode_message, parking_path
+from coord_celery.waiting.sender import Sender
 
 from tests.support.waiting import until
 
@@ -97,6 +101,50 @@ def dispatch(app):
         message.with_turn(expired=piece.expired).as_dispatched().publish(app, producer)
         pieces.worked_off()
     return message
+
+
+def take_all(task):
+    """Take all messages from the queue of the task's app."""
+    with task.app.connection_for_read() as connection:
+        count = connection.SimpleQueue(task.app.amqp.queues[task.app.conf.task_default_queue]).qsize()
+    return [take(task) for _ in range(count)]
+
+
+def send_pending(app, within_s=5):
+    """Do the work of a worker's dispatcher of pending calls, until nothing is due within so many seconds.
+
+    So a debounce of a few milliseconds is over afterwards, and one of an hour is not.
+    """
+    client = app.coord_link.client()
+    with closing(Sender(app)) as sender:
+        outbox = Outbox(app, client, sender)
+        while True:
+            outbox.serve()
+            state = pending_calls(client).routes()
+            times_ms = [each for route in state.routes for each in (route.due_ms, route.ended_ms) if each is not None]
+            if not times_ms or min(times_ms) > state.now_ms + 1000 * within_s:
+                return
+            time.sleep(max(0, min(times_ms) - state.now_ms) / 1000)
+
+
+def run_all(task):
+    """Send the pending calls that are due and run all messages, until there are none.  Return the number of messages."""
+    count = 0
+    while True:
+        messages = take_all(task)
+        if not messages:
+            send_pending(task.app)
+            messages = take_all(task)
+        if not messages:
+            return count
+        for message in messages:
+            run(task, message)
+        count += len(messages)
+
+
+def pending_of(app):
+    """Return the states of the app's pending calls, by key and age."""
+    return [call.state for key in pending_calls(app.coord_link.client()).keys("/celery") for call in key.calls]
 
 
 def parked(app):

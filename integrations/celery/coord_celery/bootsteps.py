@@ -26,6 +26,7 @@ from coord_celery.cluster.link import AppLink
 from coord_celery.config.setting_names import real_name
 from coord_celery.config.settings import Settings
 from coord_celery.messages.signing import warn_of_unsigned
+from coord_celery.pending.dispatcher import PendingDispatcher
 from coord_celery.pool import programs, time_limits
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.pool.deferred_acks import AckPipe
@@ -64,7 +65,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._link: AppLink = worker.app.coord_link
         self._session: WorkerSession | None = None
         self._child_monitor: ChildMonitor | None = None
-        self._dispatcher: TaskDispatcher | None = None
+        self._dispatchers: list[TaskDispatcher | PendingDispatcher] = []
         self._reporter: Reporter | None = None
         self._observer: Observer | None = None
         self._shared_state: SharedState | None = None
@@ -109,7 +110,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             if is_pool_hidden(watchdog_pid, is_pool_forked=is_forked(worker)):
                 _refuse_guarded_tasks(worker)
                 self._shared_state.mark_pool_hidden()
-        self._dispatcher = TaskDispatcher(worker.app, session)
+        self._dispatchers = [TaskDispatcher(worker.app, session), PendingDispatcher(worker.app, session.dispatcher_client)]
         self._link.become_main_process(self._shared_state, has_solo_pool=is_solo(worker))
         session.contact = self._link.contact()
         worker.coord = self
@@ -153,11 +154,11 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start_threads(self) -> None:
         """Called after the pool and the beat have forked."""
         assert self._session is not None
-        assert self._dispatcher is not None
         assert self._reporter is not None
         self._session.start()
         self._link.use_session(self._session)
-        self._dispatcher.start()
+        for dispatcher in self._dispatchers:
+            dispatcher.start()
         self._reporter.start()
         if self._child_monitor is not None:
             self._child_monitor.start()
@@ -166,16 +167,16 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         ArrivalOrder.of_worker = None
         time_limits.forget()
         self._link.become_producer()
-        if self._dispatcher is not None:
-            self._dispatcher.stop()
+        for dispatcher in self._dispatchers:
+            dispatcher.stop()
         if self._reporter is not None:
             self._reporter.stop()
         if self._shared_state is not None:  # a cold shutdown has cut runs short, and the end of the session releases their locks
             programs.kill_and_log(programs.marks_of(self._shared_state.occupied()), "the tasks that the shutdown has stopped")
         if self._session is not None:
             self._session.stop()
-        if self._dispatcher is not None:
-            self._dispatcher.join()
+        for dispatcher in self._dispatchers:
+            dispatcher.join()
         if self._child_monitor is not None:
             self._child_monitor.stop()
         if self._ack_pipe is not None:

@@ -12,16 +12,15 @@ from celery import Celery, Task, states
 from celery.exceptions import InvalidTaskError, NotRegistered, TaskRevokedError
 
 from coord_celery.adapter.request import DELIVERY, Duties, PoolProcesses, is_reporting_stop, use_request
-from coord_celery.adapter.sending import Send
+from coord_celery.adapter.sending import Send, wrap_producers
 from coord_celery.adapter.tracer import Tracer, outcome_of_stop, wrap_tracer
-from coord_celery.brokers.rabbitmq.adapter.publishing import confirm_tasks
-from coord_celery.brokers.rabbitmq.support import confirmation_of
+from coord_celery.brokers.rabbitmq.support import confirming
 from coord_celery.definition.declaration import check_plain
 from coord_celery.definition.stacked import log_if_stacked
 from coord_celery.events.calls import calls
 from coord_celery.events.recorder import Recording
 from coord_celery.messages.copies import acknowledge_former
-from coord_celery.messages.headers import OBSERVED, PARKED_HEADER, forget_waiting, turn_queues
+from coord_celery.messages.headers import OBSERVED, OUTBOX_HEADER, PARKED_HEADER, forget_waiting, turn_queues
 from coord_celery.messages.stamps import stamp_in
 from coord_celery.messages.task_message import receive
 from coord_celery.pool import arrival_order
@@ -55,7 +54,7 @@ def on_beat() -> None:
 
 def _send_now(app: Celery, send: Send, /, *call: Any, **options: Any) -> Any:
     """Publish a call that is no duplicate.  Record it first if it is a step of a workflow, or if the app records events."""
-    confirm_tasks(app, confirmation_of)
+    wrap_producers(app, confirming)
     if app.conf.get("coord_events_topic"):
         send = partial(send_recorded, app, send)
     return send_step(app, send, *call, **options)
@@ -146,7 +145,8 @@ def _prepare_request(request: Any) -> bool:
     task = request.task
     is_guarded = isinstance(task, GuardedTask)
     is_step = steps.is_step(task.app, request.request_dict)
-    is_plain_after_waiting = not is_guarded and PARKED_HEADER in request.request_dict
+    has_waited = PARKED_HEADER in request.request_dict or OUTBOX_HEADER in request.request_dict
+    is_plain_after_waiting = not is_guarded and has_waited
     if is_plain_after_waiting and hasattr(task.app, "coord_link"):
         _end_waiting(request, is_step=is_step)
     if not (is_guarded or is_step):
@@ -194,7 +194,7 @@ def on_revoked(task: Task, context: Any, *, expired: bool) -> None:
     if steps.is_step(getattr(task, "app", None), getattr(context, "__dict__", None)):
         steps.on_revoked(task, context)
     if isinstance(task, GuardedTask):
-        abandon(task.app, vars(context), states.REVOKED, TaskRevokedError("expired" if expired else "revoked"))
+        abandon(task.app, vars(context), states.REVOKED, TaskRevokedError("expired" if expired else "revoked"), has_expired=expired)
 
 
 def on_cancelled(task: Task, context: Any) -> None:

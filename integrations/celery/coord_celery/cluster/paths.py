@@ -3,7 +3,8 @@
 /celery/singleton/<task>/<key>/lock      DistributedLock, held while the task runs
 /celery/singleton/<task>/<key>/queued    DistributedValue, exists from publish until the run starts
 /celery/singleton/<task>/<key>/queued-.. the same, while a task of another project has the first one
-/celery/singleton/<task>/<key>/windows   DistributedValue, of a debounced task (`reservations/windows.py`)
+/celery/singleton/<task>/<key>/pending   the pending calls of a debounced or replaceable task (`pending/`)
+/celery/singleton/<task>/<key>/windows   DistributedValue, of a debounced task of release 0.9 (`pending/unticketed.py`)
 /celery/limited/<task>/<key>/permits     DistributedSemaphore, of a limited task
 /celery/limited/<task>/<key>/rate        RateLimiter
 /<name>, /<name>/<key>                   DistributedLock or DistributedSemaphore of a `Limit`: other programs use it, too
@@ -13,7 +14,8 @@
 /celery/apps/<app>/definitions           DistributedValue, tells the dispatcher of a deploy (`worker/deploys.py`)
 /celery/apps/<app>/report                DistributedValue, the lengths of the queues (`watching/reports/queues.py`)
 /celery/apps/<app>/porter                DistributedLock of the worker that sends waiting tasks; the others stand by in its queue
-/celery/replaced/<digest>                DistributedValue, the newest call of a key (`reservations/newest_call.py`)
+/celery/apps/<app>/outbox-<digest>       DistributedLock of the worker that sends the pending calls of a project
+/celery/outbox                           the pending calls that dispatchers have to send
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`cluster/revoked.py`)
 /celery/runs/<0 to 15>                   DistributedValue, the last outcomes of tasks (`watching/reports/outcomes.py`)
@@ -38,6 +40,7 @@ SHARED_ROOT = "/celery/shared"
 APPS = "/celery/apps"
 HIDDEN_ROOT = "/celery/hidden"
 OUTAGE_PATH = "/celery/outage"
+OUTBOX_PATH = "/celery/outbox"
 
 #: The name of the task that starts workflows.
 WORKFLOW_TASK = "coord.workflow"
@@ -62,10 +65,12 @@ _UUID = re.compile(r"[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 #: Placeholder for an empty key or name.
 _EMPTY = "*"
 
-_TASK_PATH = re.compile(r"(.*)/celery/(?:singleton|limited)/([^/]+)/([^/]+)/(lock|queued|windows|permits|rate)(?:-[0-9a-f]{12})?")
+_TASK_PATH = re.compile(
+    r"(.*)/celery/(?:singleton|limited)/([^/]+)/([^/]+)/(lock|queued|pending|windows|permits|rate)(?:-[0-9a-f]{12})?"
+)
 _SHARED_RATE_PATH = re.compile(r"(.*)/celery/shared/([^/]+)/([^/]+)/rate")
 _INTERNAL_PATH = re.compile(
-    r".*/celery/(apps/[^/]+/(porter|called/[^/]+/lock|(refused|waiting-[0-9a-f]{12})/lock)|workflows/[^/]+/.+)"
+    r".*/celery/(apps/[^/]+/(porter|outbox-[0-9a-f]{12}|called/[^/]+/lock|(refused|waiting-[0-9a-f]{12})/lock)|workflows/[^/]+/.+)"
 )
 
 
@@ -117,9 +122,20 @@ def limit_of_rate(path: str) -> str | None:
     return None if found is None else found[1] + shared_path(unquote(found[2]), None if found[3] == _EMPTY else unquote(found[3]))
 
 
-def windows_path(task_name: str, key: str) -> str:
-    """Return the path of the windows of one key of a debounced task."""
-    return f"{_task_prefix(ROOT, task_name)}{_segment(key, KEY_BYTES_MAX)}/windows"
+def pending_path(task_name: str, key: str) -> str:
+    """Return the path of the pending calls of one key of a debounced or replaceable task."""
+    return f"{_task_prefix(ROOT, task_name)}{_segment(key, KEY_BYTES_MAX)}/pending"
+
+
+def pending_path_beside(path: str) -> str:
+    """Return the `pending_path` of the key and the project to which another path belongs."""
+    base, _, part = path.rpartition("/")
+    _, dash, project = part.partition("-")
+    return f"{base}/pending{dash}{project}"
+
+
+def outbox_lock_path(app_name: str | None, project: str) -> str:
+    return project_path(app_path(app_name, "outbox"), project)
 
 
 def reservation_path(task_name: str, key: str) -> str:
@@ -130,14 +146,6 @@ def reservation_path(task_name: str, key: str) -> str:
 def project_path(path: str, project: str) -> str:
     """Return the path of a reservation beside that of another project."""
     return f"{path}-{hashlib.sha256(project.encode()).hexdigest()[:12]}"
-
-
-def newest_call_path(reservation: str) -> str:
-    """Return the path of the record that outlasts the reservation at this path.
-
-    It is not below `reservations_prefix`, where monitors read a limited number of values to find the queued tasks.
-    """
-    return f"/celery/replaced/{hashlib.sha256(reservation.encode()).hexdigest()[:32]}"
 
 
 def reservations_prefix(task_name: str | None) -> str:
@@ -153,7 +161,7 @@ class TaskResource(NamedTuple):
     task: str
     #: The key; "" if all calls of the task share one.
     key: str
-    #: The last segment of the path: "lock", "queued", "windows", "permits" or "rate".
+    #: The last segment of the path: "lock", "queued", "pending", "windows", "permits" or "rate".
     part: str
 
 

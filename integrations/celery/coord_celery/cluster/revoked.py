@@ -4,7 +4,7 @@ Celery keeps the ids in the memory of each worker, and drops a revoked task when
 then the task looks as if it would run.  And if the workers are replaced meanwhile, the new ones do not know the id.
 
 The process that revokes a task writes its id before `revoke` returns.  Workers write it too, because the command may come from
-another program.
+another program.  Both also end the task's pending call (`pending/`).
 
 The ids are spread over `_BUCKETS` values, which keep the last `_IDS_MAX` each.  So a namespace stores at most 230 KB.  The
 spread is uneven: an id is forgotten after 25,600 later ones on average, but only the first 10,000 are safe.
@@ -14,6 +14,7 @@ import hashlib
 import logging
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from celery import Celery
@@ -21,8 +22,9 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.functional import maybe_list
 
 from coord_celery.cluster.cleanup import cleanup
-from coord_celery.cluster.paths import OWN_TASKS
+from coord_celery.cluster.paths import OUTBOX_PATH, OWN_TASKS
 from coord_core import Client, Versioned, errors
+from coord_core.client.pending import PendingCalls
 
 logger = logging.getLogger("coord.celery")
 
@@ -123,7 +125,10 @@ def _record_revoked(app: Celery, task_id: Any, *, terminate: bool, waits: bool) 
     task_ids = list(maybe_list(task_id) or ())
 
     def act() -> None:
-        record(app.coord_link.client(), task_ids, terminate=terminate)
+        client = app.coord_link.client()
+        record(client, task_ids, terminate=terminate)
+        with suppress(errors.UnsupportedVersion):  # such a cluster has no pending calls
+            PendingCalls(client, OUTBOX_PATH).revoke([str(task_id) for task_id in task_ids])
 
     if not waits or app.coord_link.must_not_block:
         cleanup.put(f"the record of {len(task_ids)} revoked tasks", act)

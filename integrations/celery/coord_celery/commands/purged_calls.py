@@ -17,11 +17,14 @@ from coord_celery.cluster.paths import is_spare
 from coord_celery.events.records import TaskDelivery, encode, identify, in_batches
 from coord_celery.events.settings import EventsSettings
 from coord_celery.messages.copies import SENT_AGAIN_S, run_record_path
-from coord_celery.messages.headers import HELD_HEADER, Reservation, WindowHeader, may_share_id, message_id_of, random_id
+from coord_celery.messages.headers import HELD_HEADER, Reservation, Ticket, may_share_id, message_id_of, random_id
 from coord_celery.messages.stamps import STEP_STAMP, WorkflowExecution, stamp_in
-from coord_celery.reservations import replies, windows
+from coord_celery.pending.stored import pending_calls
+from coord_celery.pending.unticketed import UnticketedCall
+from coord_celery.reservations import replies
 from coord_celery.reservations.reservation import abandon_reservation
 from coord_celery.running.results import is_readable
+from coord_celery.running.unstarted import delete_pending
 from coord_celery.waiting.parking import WAITING
 from coord_celery.waiting.purge import Holders, WaitingCall, request_of
 from coord_celery.watching.observer import Observer
@@ -111,8 +114,10 @@ class Purger:
         message_id = message_id_of(request)
         if reservation := Reservation.from_headers(request.headers):
             abandon_reservation(self._client, reservation, message_id)
-        if window := WindowHeader.from_headers(request.headers):
-            windows.close(self._app.coord_link, window, request.id, message_id)
+        if ticket := Ticket.from_headers(request.headers):
+            delete_pending(self._app.coord_link, ticket, message_id)
+        if unticketed := UnticketedCall.from_headers(request.headers):
+            unticketed.end(self._client, request.id, message_id or "", has_started=False)
         # A dispatcher that was killed may have sent the turn.  With this record, workers drop it like a copy.
         if call.has_turn and call.task in self._app.tasks:
             self._client.value(run_record_path(self._app.tasks[call.task], str(message_id))).set(b"", ttl=SENT_AGAIN_S)
@@ -133,11 +138,10 @@ class Purger:
 
     def _has_later_message(self, request: Context) -> bool:
         """The window of a debounced call is still open only if a later call has replaced it."""
-        header = WindowHeader.from_headers(request.headers)
-        if header is None:
-            return False
-        _, found = windows.read(self._app.coord_link, header.path)
-        return found.find(request.id) is not None
+        if unticketed := UnticketedCall.from_headers(request.headers):
+            return unticketed.find_successor(self._client, request.id, message_id_of(request) or "") == str(request.id)
+        ticket = Ticket.from_headers(request.headers)
+        return ticket is not None and any(call.task_id == request.id for call in pending_calls(self._client).key(ticket.path).calls)
 
     def _store_result(self, call: WaitingCall, request: Context, state: str | None) -> None:
         task, backend = self._app.tasks.get(call.task), self._backend_of(call)

@@ -22,10 +22,6 @@ from coord_core.protocol.locks import CLOSED_MS_MAX
 from coord_core.protocol.parking import WAITING_MAX
 from coord_core.protocol.semaphores import PERMITS_MAX
 
-#: How often a worker checks whether a waiting task was replaced, in seconds.  Without this check, all calls made during a long run
-#: would stay in the queue until the run ends, and the newest call would wait behind all of them.
-REPLACED_POLL_INTERVAL_S = 60.0
-
 #: The maximum length of `limits`.  Each can be two of the needs of a job, and the task has some of its own.
 LIMITS_MAX = 60
 
@@ -111,8 +107,8 @@ class SingletonOptions(GuardOptions):
     #: "both": one task queued or running.  "queued": one queued, and no lock at run.  "running": any number queued, one running.
     scope: str = "both"
     #: What to do when a duplicate is published.  "return": return the AsyncResult of the task that is queued or running.  "raise":
-    #: raise DuplicateTask.  "ignore": drop the call, and return a result in state IGNORED.  "replace": send it, and drop the task
-    #: that is queued; a call during a run is sent, too.
+    #: raise DuplicateTask.  "ignore": drop the call, and return a result in state IGNORED.  "replace": it runs in place of the
+    #: task that is queued; a call during a run runs afterwards.
     on_duplicate: str = "return"
     #: What to do when a duplicate is about to run.  "wait": it waits for its turn, without taking up a worker.  "join": it returns
     #: what the running task returns.  "skip": it succeeds at once with None.  "fail": it fails with SingletonConflict.
@@ -144,10 +140,6 @@ class SingletonOptions(GuardOptions):
         merges_waiting = has_one_waiter and self.on_conflict in ("wait", "join")
         runs_each_call = not merges_waiting and not drops_older_calls
 
-        parked_s = self.wait_timeout
-        if parked_s is None and drops_older_calls:
-            parked_s = REPLACED_POLL_INTERVAL_S
-
         if self.on_unavailable is not None:
             sends_in_outage = self.on_unavailable[0] == "send"
         else:
@@ -165,12 +157,11 @@ class SingletonOptions(GuardOptions):
             when_limit_is_full="wait",
             waiting_at_limit_max=None,
             keeps_order=runs_each_call and self.on_conflict == "wait" and locks,
-            parked_s=parked_s,
             fails_in_outage=_fails_in_outage(self),
             reserves=reserves,
             calls_are_duplicates=reserves or self.on_conflict in ("join", "skip"),
             merges_waiting=merges_waiting,
-            is_replaceable=is_replaceable,
+            drops_older_calls=drops_older_calls,
             is_free_while_running=self.scope != "both" or self.rerun_if_dirty or is_replaceable,
             is_over_at_start=is_over_at_start,
             cooldown_s=self.cooldown,
@@ -250,7 +241,6 @@ class LimitedOptions(GuardOptions):
             when_limit_is_full=self.on_full,
             waiting_at_limit_max=self.max_waiting,
             keeps_order=self.on_full == "wait" and can_be_full,
-            parked_s=self.wait_timeout,
             fails_in_outage=_fails_in_outage(self),
             limit=self.limit,
             rate_limit=self.rate_limit,

@@ -29,8 +29,6 @@ class Rules:
     waiting_at_limit_max: int | None
     #: Whether the tasks of one key run in the order in which they have reached a worker.
     keeps_order: bool
-    #: How many seconds a task stays parked if its turn does not come; None: as long as it takes.
-    parked_s: float | None
     #: Whether a task that is about to run fails if the cluster does not answer.
     fails_in_outage: bool
 
@@ -42,8 +40,8 @@ class Rules:
     calls_are_duplicates: bool = False
     #: Whether one waiting task does the work of later ones, although the options do not say to skip any.
     merges_waiting: bool = False
-    #: Whether a newer call takes the place of a queued task.
-    is_replaceable: bool = False
+    #: Whether a newer call takes the place of a queued task, as with `debounce` and `replace`.
+    drops_older_calls: bool = False
     #: Whether a task can be queued while another one with its key runs.
     is_free_while_running: bool = True
     #: Whether the lock is released before the body runs.

@@ -27,7 +27,7 @@ from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
 from coord_celery.events.settings import EventsSettings
 from coord_celery.messages.copies import is_redelivered
-from coord_celery.messages.headers import ENTRY_HEADER, SENT_HEADER, Reservation, WindowHeader
+from coord_celery.messages.headers import ENTRY_HEADER, SENT_HEADER, WINDOW_HEADER, Reservation, Ticket
 from coord_celery.messages.stamps import call_in
 from coord_core import AsyncClient, OutgoingMessage, errors
 from coord_core.system.greenlets import Hub, Thread, current_hub, start_thread
@@ -268,7 +268,8 @@ class Recording:
 
 def _details_at_arrival(request: Any) -> Details:
     task, headers, kwargs = request.task, request.request_dict, request.kwargs
-    options, place = getattr(task, "coord_options", None), Reservation.from_headers(headers) or WindowHeader.from_headers(headers)
+    options = getattr(task, "coord_options", None)
+    place = Ticket.from_headers(headers) or Reservation.from_headers(headers) or Reservation.parse(headers.get(WINDOW_HEADER))
     resource = None if place is None else resource_at(place.path)
     try:
         sent = float(headers.get(SENT_HEADER) or 0)

@@ -16,7 +16,7 @@ A message can have copies only if
 - its worker has failed to renew its lease in Redis since then, or has renewed half a period late, or is shutting down,
 - it was parked, because it may be parked, or sent to the broker, twice (`parking.py`),
 - a worker has sent it back to the broker, because that worker may have died before it acknowledged the original,
-- a publisher has sent its task again, because the message may be lost (`sent_again.py`),
+- it was a pending call, which a dispatcher may send twice, or the cluster has sent its task again (`pending/duplicate.py`),
 - a beat has published it to a broker that may get it from the next beat, too (`beat/broker.py`).  Its id is the task's id, or
 - it starts a workflow.  Then a copy is no more likely, but would repeat all steps.
 
@@ -41,6 +41,7 @@ from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
     FORMER_HEADER,
     HELD_HEADER,
+    OUTBOX_HEADER,
     RECEIVED,
     ParkedHeader,
     is_resent_id,
@@ -49,17 +50,15 @@ from coord_celery.messages.headers import (
     resent_id,
 )
 from coord_core import Client
+from coord_core.protocol.pending import SENT_AGAIN, SENT_AGAIN_MS
 
 #: The broker may have redelivered a message if workers have kept it for this fraction of the visibility timeout.  The fraction is
 #: far below 1, because a worker may be slow to acknowledge.
 HELD_PART = 1 / 3
 
-#: The value stored for an original message whose task was resent.  For a message that has run, the stored value is empty.
-SENT_AGAIN = b"sent again"
-
 #: How long the cluster remembers that a task was resent, and that this task has run, in seconds.  The second of the task's two
 #: messages can arrive this much later.
-SENT_AGAIN_S = 86400.0
+SENT_AGAIN_S = SENT_AGAIN_MS / 1000
 
 #: How long the cluster remembers the run of a task that had to wait or was requeued, in seconds, if no other copies of its message
 #: are likely.  At a thousand such tasks a second, these records take up two thirds of the values that a cluster can store.
@@ -115,7 +114,7 @@ def can_have_copies(task: Task) -> bool:
     """Return whether there can be another copy of the running task's message, apart from `may_have_lost_connection`."""
     request = task.request
     headers = request.headers or {}
-    was_sent_back = ParkedHeader.from_headers(headers) is not None or ATTEMPT_HEADER in headers
+    was_sent_back = ParkedHeader.from_headers(headers) is not None or ATTEMPT_HEADER in headers or OUTBOX_HEADER in headers
     message_id = message_id_of(request)
     return (
         was_sent_back

@@ -25,7 +25,10 @@ RESERVATION_HEADER = "coord_reservation"
 #: For a call that was sent without a reservation, because the cluster did not answer: its time (`reservations/call_time.py`).
 CALL_TIME_HEADER = "coord_call_time"
 
-#: For a task that a newer call can replace: "replaceable", and the time at which its reservation ends.
+#: For a debounced or replaceable call: "<ticket> <window or single> <path of its key>" (`pending/`).  A retry keeps this header.
+TICKET_HEADER = "coord_order"
+
+#: Set in a replaceable call that release 0.9 has queued (`pending/unticketed.py`).
 CONDITION_HEADER = "coord_while_reserved"
 
 #: For a call that is sent because the holder of its lock may be dead: "<fencing token> <task id>" (`reservations/stand_in.py`).
@@ -37,7 +40,7 @@ TENANT_HEADER = "coord_tenant"
 #: Set if the caller has chosen the task id, so that other calls can have the same one.
 GIVEN_ID_HEADER = "coord_given_id"
 
-#: For a debounced task: "<ticket> <path of its windows>" (`reservations/windows.py`).  A retry keeps this header.
+#: In a debounced call that release 0.9 has queued: "<version> <path of its windows>" (`pending/unticketed.py`).
 WINDOW_HEADER = "coord_window"
 
 #: The id of the task that has just finished and published this one, as in a chain.  Set only if this task uses named limits that
@@ -95,6 +98,20 @@ PROJECT_HEADER = "coord_project"
 #: The original values of the headers and options that coord has changed in the message (`task_message.Changes`).
 PUBLISHED_HEADER = "coord_published"
 
+# Headers of a call that the cluster has kept as pending (`pending/`).
+
+#: "sent"; or "ended" if the call will not run, and a worker only sees to its result.
+OUTBOX_HEADER = "coord_outbox"
+
+#: For a probe: "<cluster time before which the calls of its route count as lost> <route>" (`pending/probes.py`).
+PROBE_HEADER = "coord_probe"
+
+#: For the copy of a queued task with callbacks: it runs only while that task has its reservation (`pending/duplicate.py`).
+WHILE_QUEUED_HEADER = "coord_while_queued"
+
+#: For the copy of a queued task: when the duplicate that it was made of expires (ISO text).
+DUPLICATE_EXPIRES_HEADER = "coord_duplicate_expires"
+
 # Headers of a task that a beat has published.  In a task, they are in `self.request.headers`.
 
 #: The name of the schedule entry for which the beat published the task.
@@ -150,6 +167,10 @@ _PER_MESSAGE_HEADERS = frozenset(
         ARRIVAL_NUMBER,
         STAND_IN_HEADER,
         SPARE_HEADER,
+        OUTBOX_HEADER,
+        PROBE_HEADER,
+        WHILE_QUEUED_HEADER,
+        DUPLICATE_EXPIRES_HEADER,
     }
 )
 
@@ -163,9 +184,11 @@ ADMISSION_HEADERS = frozenset(
         JOINED_HEADER,
         LINE_HEADER,
         PARKED_HEADER,
+        PROBE_HEADER,
         PROJECT_HEADER,
         SPARE_HEADER,
         STAND_IN_HEADER,
+        WHILE_QUEUED_HEADER,
     }
 )
 
@@ -192,51 +215,40 @@ class Reservation:
 
     @classmethod
     def from_headers(cls, headers: Any) -> Reservation | None:
-        version, _, path = _text_header(headers, RESERVATION_HEADER).partition(" ")
+        if TICKET_HEADER in (headers or ()):
+            return None
+        return cls.parse(_text_header(headers, RESERVATION_HEADER))
+
+    @classmethod
+    def parse(cls, text: Any) -> Reservation | None:
+        version, _, path = str(text).partition(" ")
         if not version.isdecimal() or not path:
             return None
         return cls(path, int(version))
 
 
 @dataclass(frozen=True, slots=True)
-class Condition:
-    """The header of a message that runs only while its key is reserved for it."""
-
-    #: The Unix time at which the key's reservation expires.  If the reservation is missing before then, a newer call has replaced
-    #: this task.
-    until: float
-
-    def header(self) -> str:
-        return f"replaceable {self.until:.0f}"
-
-    @classmethod
-    def from_headers(cls, headers: Any) -> Condition | None:
-        kind, _, until = _text_header(headers, CONDITION_HEADER).partition(" ")
-        if kind != "replaceable" or not until.isdecimal():
-            return None
-        return cls(int(until))
-
-
-@dataclass(frozen=True, slots=True)
-class WindowHeader:
-    """The header that marks a message as a call of a debounced task."""
+class Ticket:
+    """The place of a debounced or replaceable call among the calls of its key."""
 
     path: str
-    ticket: int
+    #: 0 until the cluster has accepted the call.
+    number: int
+    has_window: bool
 
-    @property
-    def lock_path(self) -> str:
-        return f"{self.path.rpartition('/')[0]}/lock"
-
-    def header(self) -> str:
-        return f"{self.ticket} {self.path}"
+    def headers(self) -> dict[str, str]:
+        """A worker of release 0.9 takes the ticket for a reservation, and so tells the cluster of the call's start, too."""
+        kind = "window" if self.has_window else "single"
+        reservation = Reservation(self.path, self.number)
+        return {TICKET_HEADER: f"{self.number} {kind} {self.path}", RESERVATION_HEADER: reservation.header()}
 
     @classmethod
-    def from_headers(cls, headers: Any) -> WindowHeader | None:
-        ticket, _, path = _text_header(headers, WINDOW_HEADER).partition(" ")
-        if not ticket.isdecimal() or not path:
+    def from_headers(cls, headers: Any) -> Ticket | None:
+        number, _, rest = _text_header(headers, TICKET_HEADER).partition(" ")
+        kind, _, path = rest.partition(" ")
+        if not number.isdecimal() or not path:
             return None
-        return cls(path, int(ticket))
+        return cls(path, int(number), has_window=kind == "window")
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,6 +339,7 @@ def fresh_headers(task_id: str | None, options: dict[str, Any]) -> dict[str, Any
             headers[GIVEN_ID_HEADER] = True
         return headers
 
+    headers.pop(TICKET_HEADER, None)
     headers.pop(WINDOW_HEADER, None)
     if task_id and given_headers.get(MESSAGE_ID_HEADER) == task_id:  # a beat has given the message its id
         return headers

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 from celery import Celery
 from kombu import pools, serialization
+from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.utils import json as typed_json
 
 from coord_celery.brokers import connections
@@ -35,6 +36,7 @@ from coord_celery.messages.headers import (
     COMPRESSION_HEADER,
     MESSAGE_ID_HEADER,
     OUTAGE_HEADER,
+    OUTBOX_HEADER,
     PARKED_HEADER,
     PUBLISHED_HEADER,
     RECEIVED,
@@ -106,7 +108,7 @@ class Changes(msgspec.Struct, frozen=True):
         text = headers.get(PUBLISHED_HEADER)
         if not isinstance(text, str):
             return cls()
-        has_waited = ATTEMPT_HEADER in headers or PARKED_HEADER in headers
+        has_waited = ATTEMPT_HEADER in headers or PARKED_HEADER in headers or OUTBOX_HEADER in headers
         if not has_waited:  # a stored retry of an early release has the header of the run before
             return cls()
 
@@ -194,6 +196,24 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         options = {name: value for name, value in options.items() if value is not None}
 
         return cls(_body_bytes(body, encoding), original_headers | headers, options)
+
+    @classmethod
+    def of_publish(cls, body: Any, publish_options: dict[str, Any]) -> TaskMessage:
+        """Return the message that a producer would publish with these arguments.  Raises kombu's `EncodeError`."""
+        options = {name: value for name, value in publish_options.items() if name not in _PUBLISH_OPTIONS and value is not None}
+        content_type, encoding, encoded = serialization.dumps(body, publish_options["serializer"])  # type: ignore[no-untyped-call]
+        exchange = options.get("exchange") or ""
+        options["exchange"] = exchange.name if isinstance(exchange, Exchange) else exchange
+        options["delivery_mode"] = maybe_delivery_mode(options.get("delivery_mode"))  # type: ignore[no-untyped-call]
+        options = {"routing_key": "", **options, "content_type": content_type, "content_encoding": encoding}
+        return cls(_body_bytes(encoded, encoding), dict(publish_options["headers"]), options)
+
+    def with_headers(self, headers: dict[str, Any]) -> TaskMessage:
+        return TaskMessage(self.body, self.headers | headers, self.options)
+
+    def as_overrides(self) -> dict[str, Any]:
+        """Return the arguments of `of_publish` that `with_headers` and `delayed` change."""
+        return {"headers": self.headers, **{name: self.options.get(name) for name in ("exchange", "routing_key", "expiration")}}
 
     def as_new_call(self, app: Celery, request: Any) -> TaskMessage:
         """Return a call with the same arguments and route, but a new task id.  It has no result, callbacks or expiry."""

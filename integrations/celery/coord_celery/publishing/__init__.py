@@ -11,6 +11,7 @@ A call of a singleton task takes these steps from `delay()` to the broker, all i
                fails, the reservation is undone
 
 `running/` continues from there, in the worker.  Limited and plain tasks reserve nothing: `send_call` sends them at once.
+A debounced or replaceable call goes to `pending/` instead of the steps reserve and send.
 
 Throughout the package, `send` is a function that publishes the current call; its keyword arguments override the call's options.
 On the way to Celery, it records a step of a workflow (`workflows/sending.py`) and, if the app records events, the call
@@ -18,11 +19,9 @@ On the way to Celery, it records a step of a workflow (`workflows/sending.py`) a
 
 The other modules have one special case each:
 
-    debounce     the calls of a debounced task join a window instead of reserving the key
     many         `delay_many` reserves many keys in one round trip
     outage       limits the wait for the cluster, and remembers that it does not answer
     ended        a duplicate asks the result backend whether the running task has just ended
-    sent_again   a duplicate resends a queued task whose message may be lost
     monitored    a duplicate is sent and skipped if a cron monitor waits for its end
     unsent       a call that could not be sent stores a failure for its duplicates
     from_tasks   a task with `limits` calls another one

@@ -7,7 +7,7 @@ The calls of a batch take the steps of a single call (`publish.py`), but each st
     send        the calls are sent in their order.  A call without a reservation goes on as a single call does
 
 If a call fails, the reservations of the later ones are deleted.  If the process is killed, up to `BATCH_CALLS` keys are reserved
-without a message, until a later call sends their tasks (`sent_again.py`).
+without a message, until a later call has their tasks sent again (`pending/duplicate.py`).
 
 Other code may wrap `apply_async`, and would get a `PreparedCall` in place of a result.  Then each call is published by itself.
 """
@@ -27,7 +27,7 @@ from coord_celery.messages.headers import Reservation
 from coord_celery.publishing.outage import limited_wait
 from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, is_in_apply_async, reserve_and_send, should_reserve
 from coord_celery.reservations import read_first
-from coord_celery.reservations.reservation import KeyReserved, QueuedTask, give_up, now_or_later, wait_for_writes, write
+from coord_celery.reservations.reservation import KeyReserved, QueuedTask, now_or_later, wait_for_writes, write
 from coord_celery.running.run_state import Guarded
 from coord_core import AsyncClient, errors
 from coord_core.client.for_plugins import gather
@@ -69,7 +69,7 @@ def _validate_call(task: Guarded, call: Any) -> _Call:
 def _can_share_commits(task: Guarded, base: type) -> bool:
     if not hasattr(task, "singleton") or task.app.conf.task_always_eager:
         return False
-    return not _is_wrapped(task, base)
+    return not task.singleton.rules.drops_older_calls and not _is_wrapped(task, base)
 
 
 def _is_wrapped(task: Guarded, base: type) -> bool:
@@ -159,7 +159,7 @@ def _reserve_keys(prepared: list[PreparedCall]) -> None:
 
     def write_all(async_client: AsyncClient) -> list[Any]:
         return [
-            write(async_client.value(path), expected=0, queued=call.wanted.before_send(older=None), lock=blocking_locks.get(path))
+            write(async_client.value(path), expected=0, queued=call.wanted, lock=blocking_locks.get(path))
             for path, call in first_calls.items()
         ]
 
@@ -218,9 +218,9 @@ def _delete_reservations(link: AppLink, message_ids: dict[str, str]) -> None:
             raise response
         queued = QueuedTask.decode(response.value)
         if queued is not None and queued.message_id == message_id:
-            reservations.append((path, response.version, queued))
+            reservations.append((path, response.version))
 
-    def give_up_all(async_client: AsyncClient) -> list[Any]:
-        return [give_up(async_client.value(path), version, queued) for path, version, queued in reservations]
+    def delete_all(async_client: AsyncClient) -> list[Any]:
+        return [async_client.value(path).delete(expected=version) for path, version in reservations]
 
-    read_first.without_errors(gather(client, give_up_all))
+    read_first.without_errors(gather(client, delete_all))

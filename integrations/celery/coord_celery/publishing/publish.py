@@ -1,7 +1,7 @@
 """Publishes singleton tasks: reserves the key first, and handles duplicates.
 
     first publish            reserves the key, and is sent
-    duplicate of a task      `on_duplicate` decides.  If no worker has seen the queued task for long, that task is sent again
+    duplicate of a task      `on_duplicate` decides.  The cluster keeps the first one, in case the task is lost (`pending/`)
     duplicate from a beat    if a cron monitor waits for its end, it is sent, and a worker skips it (`monitored.py`)
     the holder may be dead   reserves the key, and is sent: it runs only if that task is dead (`reservations/stand_in.py`)
     retry, autoretry         reserves the key again, and is always sent: a retry is never a duplicate of itself
@@ -10,10 +10,10 @@
     worker's event loop      sent without a check, because the loop must not wait for the cluster
     outage, or full cluster  sent without a reservation, but with its time, unless `on_unavailable` says "raise" (`outage.py`)
     expires before its ETA   sent without a check, because it can serve no other call
-    debounced task           joins a window instead of reserving the key (`debounce.py`)
+    `debounce`, `replace`    becomes the key's pending call instead of reserving it (`pending/newest.py`)
 
 A task *serves* a call if it does the call's work.  A call is never dropped for a task that will not serve it: one that is revoked,
-has expired, already has its result, or may be lost and cannot be sent again.
+has expired, or already has its result.
 
 Eager calls, `send_task` and other producers reserve nothing, so their conflicts show only when they run.  A task that a worker
 sends back to the broker (`running/decide.py`) keeps the reservation that it has.
@@ -45,23 +45,22 @@ from coord_celery.errors import DuplicateTask, no_room, not_sent
 from coord_celery.events.calls import calls
 from coord_celery.messages.headers import (
     CALL_TIME_HEADER,
-    CONDITION_HEADER,
     ENTRY_HEADER,
     JOINED_HEADER,
     MESSAGE_ID_HEADER,
     MONITORED_HEADER,
     RESERVATION_HEADER,
     Reservation,
+    Ticket,
     fresh_headers,
     message_id_of,
 )
-from coord_celery.publishing import debounce
+from coord_celery.pending import duplicate, newest
 from coord_celery.publishing.ended import has_ended
 from coord_celery.publishing.from_tasks import headers_from_caller
 from coord_celery.publishing.hidden import register_hidden_arguments
 from coord_celery.publishing.monitored import send_to_be_skipped
 from coord_celery.publishing.outage import limited_wait
-from coord_celery.publishing.sent_again import cannot_send_again, options_to_store, send_again
 from coord_celery.publishing.singleton import Singleton
 from coord_celery.publishing.unsent import is_unsent, is_unsent_call, remember_unsent_call, report_unsent
 from coord_celery.reservations import call_time, read_first, replies
@@ -70,7 +69,6 @@ from coord_celery.reservations.reservation import (
     KeyReserved,
     KeyTaken,
     QueuedTask,
-    confirm,
     now_or_later,
     reserve,
     restore,
@@ -209,14 +207,16 @@ def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, 
 
     if not should_reserve(task, link, options):
         return _send_unreserved(task, task_id, headers, send)
-    if task.singleton.debounce and not debounce.is_debounced(task, options):
+    if task.singleton.rules.drops_older_calls and options.get("retries"):
+        return _send_retry_of_pending(task, task_id, headers, options, send)
+    if task.singleton.debounce and not newest.is_debounced(task, options):
         return _send_unreserved(task, task_id, headers, send)
 
     serializer = options.get("serializer") or task.serializer
     key = key_of_message(task, args, kwargs, headers, serializer)
-    if task.singleton.debounce:
-        result = debounce.publish(task, key, headers, send)
-        return replies.shared_result(task, result)
+    if task.singleton.rules.drops_older_calls:
+        delay_s = task.singleton.debounce or _seconds_until_due(task, options)
+        return newest.publish(task, key, headers, options, delay_s, send)
 
     wanted = _queued_task(task, link.settings.project, str(task_id), headers[MESSAGE_ID_HEADER], options)
     return PreparedCall(task, key, wanted, headers, options, send)
@@ -242,6 +242,17 @@ def _send_unreserved(task: Singleton, task_id: Any, headers: dict[str, Any], sen
     return replies.shared_result(task, result, is_new=True)
 
 
+def _send_retry_of_pending(
+    task: Singleton, task_id: Any, headers: dict[str, Any], options: dict[str, Any], send: Callable[..., Any]
+) -> Any:
+    """Send the retry of a debounced or replaceable call.  It has that call's ticket, and replaces nothing."""
+    result = _send_unreserved(task, task_id, headers, send)
+    ticket = Ticket.from_headers(headers)
+    if ticket is not None and not ticket.has_window:
+        newest.register_retry(task, ticket, str(task_id), headers[MESSAGE_ID_HEADER], _seconds_until_due(task, options))
+    return result
+
+
 def _send_unchecked(call: PreparedCall, unchecked: _Unchecked) -> Any:
     """Send a call with its time, so that its worker can find out whether it is a duplicate (`running/unchecked.py`)."""
     task = call.task
@@ -252,8 +263,7 @@ def _send_unchecked(call: PreparedCall, unchecked: _Unchecked) -> Any:
         return _send_unreserved(task, call.task_id, call.headers, call.send)
 
     # The worker looks for the reservation, because this process may exit during the outage.
-    if not wanted.is_replaceable:
-        call.headers[RESERVATION_HEADER] = Reservation(call.reservation_path, version=0).header()
+    call.headers[RESERVATION_HEADER] = Reservation(call.reservation_path, version=0).header()
     # If other calls have relied on the reservation, the worker must find it, or it could give up the call for an earlier run.
     leaves_reservation = CALL_TIME_HEADER in call.headers
     try:
@@ -269,24 +279,17 @@ def _send_unchecked(call: PreparedCall, unchecked: _Unchecked) -> Any:
 
 def _send_reserved(call: PreparedCall, reserved: KeyReserved) -> Any:
     """Send a call that has reserved its key.  Undo the reservation if that fails."""
-    link = call.task.app.coord_link
-    wanted = call.wanted
-
     call.headers[RESERVATION_HEADER] = reserved.reservation.header()
     if reserved.stands_in_for is not None:
         call.headers.update(reserved.stands_in_for.headers())
-    if wanted.is_replaceable:
-        call.headers[CONDITION_HEADER] = wanted.condition().header()
 
     try:
         result = call.send(task_id=call.task_id, headers=call.headers)
     except BaseException as error:
-        restore(link, reserved)
+        restore(call.task.app.coord_link, reserved)
         call.report_unsent(error)
         raise
 
-    if wanted.is_replaceable and reserved.reservation.version:
-        confirm(link, reserved, wanted)
     return replies.shared_result(call.task, result, is_new=True)
 
 
@@ -340,10 +343,9 @@ def _queued_task(task: Singleton, project: Project, task_id: str, message_id: st
         due=due,
         until=until,
         message_id=message_id,
-        is_replaceable=task.singleton.rules.is_replaceable,
         is_retry=bool(options.get("retries")),
         expires=expiry,
-        options=options_to_store(task, options),
+        options=duplicate.options_of_copy(task, options),
     )
 
 
@@ -388,23 +390,8 @@ def _reserve_key(
         raise
 
     if isinstance(outcome, KeyTaken) and wanted.is_retry:
-        # A retry is sent even if another task has reserved the key.  A replaceable retry gets the reservation version 0, from which
-        # the worker can see that the other task has replaced the retry.
-        if _is_replaced_retry(call, outcome):
-            return KeyReserved(Reservation(call.reservation_path, version=0))
-        return None
+        return None  # a retry is sent even if another task has reserved the key
     return outcome
-
-
-def _is_replaced_retry(retry: PreparedCall, taken: KeyTaken) -> bool:
-    """Whether the task that has the key runs instead of this retry."""
-    if not retry.wanted.is_replaceable:
-        return False
-    headers_of_last_attempt = retry.options.get("headers") or {}
-    if CONDITION_HEADER in headers_of_last_attempt:
-        return True
-    # The last attempt had no reservation, as in a canvas.  So the queued call may be the older one.
-    return taken.queued is None or not retry.wanted.is_due_long_before(taken.queued)
 
 
 def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> _Unchecked:
@@ -503,10 +490,17 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
                 ignored_ids.add(other_id)
         else:
             # The call is a duplicate.
+            _keep_in_case_of_loss(call, outcome)
             read_first.remember(value_path, other_id, is_queued=not is_running)
             return outcome
 
         reads = read_first.Reads(client)  # the next iteration needs fresh reads
+
+
+def _keep_in_case_of_loss(call: PreparedCall, taken: KeyTaken) -> None:
+    if taken.reservation is not None and taken.queued is not None and not call.wanted.is_retry:
+        options = call.options | {"headers": call.headers}
+        duplicate.keep(call.task, taken.reservation, taken.queued, call.wanted, options, call.send)
 
 
 def _needs_forwarded_result(call: PreparedCall) -> bool:
@@ -531,9 +525,7 @@ def _will_not_serve(call: PreparedCall, taken: KeyTaken, reads: read_first.Reads
     if taken.queued is not None and is_unsent_call(taken.queued):
         return True
     record = reads.value(record_path(taken.task_id))
-    if will_not_serve(record, taken.task_id, has_started=taken.queued is None):
-        return True
-    return cannot_send_again(taken, call.options)
+    return will_not_serve(record, taken.task_id, has_started=taken.queued is None)
 
 
 def _handle_duplicate(call: PreparedCall, taken: KeyTaken) -> Any:
@@ -541,7 +533,6 @@ def _handle_duplicate(call: PreparedCall, taken: KeyTaken) -> Any:
     task = call.task
     if MONITORED_HEADER in call.headers:
         send_to_be_skipped(taken.task_id, call.headers, call.send)
-    send_again(task, taken, call.headers, call.options, call.send)  # only if the queued task is overdue
     if _has_caller_with_own_id(task, call.options):
         call.send(task_id=call.task_id, headers={**call.headers, JOINED_HEADER: taken.task_id})
 

@@ -11,7 +11,7 @@ from coord_celery.adapter.app import has_task, sends_events
 from coord_celery.adapter.sending import Send
 from coord_celery.cluster.link import Role
 from coord_celery.events.calls import Route, calls
-from coord_celery.messages.headers import SENT_HEADER, WINDOW_HEADER
+from coord_celery.messages.headers import MESSAGE_ID_HEADER, SENT_HEADER, TICKET_HEADER, WHILE_QUEUED_HEADER, is_resent_id
 from coord_core import errors
 
 
@@ -68,9 +68,14 @@ def _is_reported_at_once(app: Celery, name: str, queue: str, options: dict[str, 
     # Some brokers drop a message if it expires, or keep it until its ETA.
     if options.get("expires"):
         return False
-    if WINDOW_HEADER in options["headers"]:
-        return True  # a debounced call does not count as lost while its window is pending
+    if _may_stay_in_cluster(options["headers"]):
+        return False
     return not any(options.get(option) for option in ("eta", "countdown"))
+
+
+def _may_stay_in_cluster(headers: dict[str, Any]) -> bool:
+    """Whether the message is that of a pending call, which may never reach the broker."""
+    return TICKET_HEADER in headers or WHILE_QUEUED_HEADER in headers or is_resent_id(headers.get(MESSAGE_ID_HEADER))
 
 
 def _record(app: Celery, name: str, task_id: str, queue: str = "", *, error: str = "") -> None:

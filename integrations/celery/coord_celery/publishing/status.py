@@ -13,7 +13,7 @@ from coord_celery.definition.needs import Use, demand_of
 from coord_celery.definition.options import names_in_key
 from coord_celery.definition.parameters import Given
 from coord_celery.errors import CoordUnavailable
-from coord_celery.publishing.debounce import find_windows
+from coord_celery.pending.newest import find_key
 from coord_celery.publishing.singleton import Singleton
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.reservation import QueuedTask
@@ -85,15 +85,17 @@ class StatusQuery:
         return TaskStatus("running", holder.owner.label, _to_datetime(time.time() - holder.since_ms / 1000))
 
     def _find_queued(self, client: Client) -> TaskStatus | None:
-        if self._task.singleton.debounce:
-            return self._find_debounced(client)
+        if self._task.singleton.rules.drops_older_calls and (pending := self._find_pending(client)) is not None:
+            return pending
         return self._find_reserved(client)
 
-    def _find_debounced(self, client: Client) -> TaskStatus | None:
-        _, _, windows = find_windows(self._task, self._key)
-        for window in windows.pending:
-            if not is_revoked(client, window.task_id):
-                return TaskStatus("queued", window.task_id, _to_datetime(window.since))
+    def _find_pending(self, client: Client) -> TaskStatus | None:
+        for call in find_key(self._task, self._key).calls:
+            is_given_up = call.size == 0 and -call.due_in_ms / 1000 > self._task.singleton.queued_ttl
+            if call.state == "replaced" or is_given_up or is_revoked(client, call.task_id):
+                continue
+            since = _to_datetime(time.time() - call.since_ms / 1000)
+            return TaskStatus("waiting" if call.state == "locked" else "queued", call.task_id, since)
         return None
 
     def _find_reserved(self, client: Client) -> TaskStatus | None:

@@ -9,8 +9,8 @@ P3. Without a conflict, a task is a plain task: the same arguments work, and it 
 
 `coord_celery/__init__.py` defines the terms.  Celery calls `runner.py`, and each message takes the same steps:
 
-    admit      `admission.py`: drop it if a later call has replaced it (`debouncing.py`, `replacing.py`) or it is a duplicate after
-               all (`standing_in.py`, `unchecked.py`).  Otherwise ask the cluster for all its needs at once.  If it gets them: RUN
+    admit      `admission.py`: drop it if it is a duplicate after all (`standing_in.py`, `unchecked.py`).  Otherwise ask the cluster
+               for all its needs at once.  If it gets them: RUN.  If a later call has replaced it: `outdated.py`
     decide     `decide.py`, if something is in the way: WAIT, JOIN, RETURN None, FAIL, DROP or REQUEUE.  For WAIT, `admission.py`
                asks again with the message, which the cluster then parks, unless it can grant the needs by now
     carry out  `finish.carry_out`.  For RUN: acknowledge, store STARTED, call `before_start`.  Celery then calls the body, stores
@@ -22,8 +22,8 @@ A parked message comes back through the broker when the cluster gives it a turn 
 `interruptions.py` prepares a run for being cut short, and `repeats.py` sends a task again that coord has stopped.
 `retaking.py` counts a run in its limits again that has outlived its worker's session.
 
-P1 is at stake wherever a call is given up for another task.  There are six such places, and each first asks whether that task
-will run: `publishing/publish.py` for duplicates, `publishing/debounce.py`, `admission.py` for tasks that cannot wait,
-`replacing.py`, `standing_in.py` and `unchecked.py`.  P2 rests on `Run.calls_hooks`, and on `results.py` for the states.
+P1 is at stake wherever a call is given up for another task.  There are five such places, and each makes sure that this task
+will run: `publishing/publish.py` for duplicates, the cluster for pending calls, `admission.py` for tasks that cannot wait,
+`standing_in.py` and `unchecked.py`.  P2 rests on `Run.calls_hooks`, and on `results.py` for the states.
 `tests/coord_celery/generated` tests all three with real workers.
 """

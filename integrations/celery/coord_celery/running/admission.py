@@ -24,19 +24,21 @@ from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages.copies import is_delivered_again, is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
 from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
-    CONDITION_HEADER,
     DEADLINE_HEADER,
     DUPLICATE_HEADER,
     FOLLOWS_HEADER,
     JOINED_HEADER,
+    OUTBOX_HEADER,
     STAND_IN_HEADER,
+    WHILE_QUEUED_HEADER,
     is_resent_id,
     message_id_of,
     turn_queues,
 )
 from coord_celery.messages.stamps import WorkflowExecution, stamp_in
+from coord_celery.pending.duplicate import is_still_reserved
 from coord_celery.pool import arrival_order, time_limits
-from coord_celery.running import debouncing, direct_calls, ending, replacing, results, standing_in, unchecked
+from coord_celery.running import direct_calls, ending, outdated, results, standing_in, unchecked
 from coord_celery.running.decide import (
     RUN,
     Action,
@@ -128,8 +130,6 @@ def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
     """Like `admit`, but raises the cluster's errors.  Each check returns None if the message may go on."""
     if (outcome := _check_revoked(run)) is not None:
         return outcome
-    if (outcome := debouncing.check(run)) is not None:
-        return outcome
     if (outcome := _identify(run)) is not None:
         return outcome
 
@@ -163,7 +163,7 @@ def _has_waited_anywhere(run: Run) -> bool:
     """Whether the message has waited for its ETA, in the cluster, or in a worker.  A wait in the broker leaves no trace."""
     if run.request.eta:
         return True
-    if run.parked_header is not None or ATTEMPT_HEADER in run.headers:
+    if run.parked_header is not None or ATTEMPT_HEADER in run.headers or OUTBOX_HEADER in run.headers:
         return True
     return may_be_redelivered(run.request) or is_delivered_again(run.task)
 
@@ -204,7 +204,7 @@ def _admit_from_broker(run: Run) -> Outcome:
     if run.demand.ordered:  # messages that have reached this worker earlier go first
         arrival_order.wait_for_earlier(run.request, _ordered_locks(run))
 
-    if (outcome := replacing.check(run)) is not None:
+    if (outcome := outdated.check_unticketed(run)) is not None:
         return outcome
     if (outcome := standing_in.check(run)) is not None:
         return outcome
@@ -228,6 +228,8 @@ def _ordered_locks(run: Run) -> list[str]:
 
 def _check_duplicate(run: Run) -> Outcome | None:
     """Return the outcome of a message that its publisher has marked as a duplicate."""
+    if WHILE_QUEUED_HEADER in run.headers and run.reservation is not None and not is_still_reserved(run.task, run.reservation):
+        return Outcome(Action.DROP, reason="the task that it is a copy of has started")
     if DUPLICATE_HEADER not in run.headers:
         return None
     # Stored data: a message that release 0.4 has parked or retried can still have the header.  Then other calls rely on the task.
@@ -278,6 +280,9 @@ def _acquire(run: Run) -> Outcome:
         if answer.reason == "done":  # a copy has run, or the task was sent again
             decision = run.check_copies()
             message = _message_of(run)
+        elif answer.reason == "replaced":
+            assert answer.holder is not None
+            return outdated.outcome_of(run, answer.holder.label)
         elif answer.reason == "served":
             assert answer.holder is not None
             decision = unchecked.end_as_served(run, answer.holder)
@@ -355,7 +360,8 @@ def _overtakes(run: Run) -> bool:
 
     needs_only_own_key = not (run.options.limits or run.demand.has_rate)
     # The message has replaced the waiting tasks, or they are no conflict for it.
-    ignores_queue = CONDITION_HEADER in run.headers or run.options.rules.conflict != "wait"
+    is_replaceable = run.ticket is not None and not run.ticket.has_window
+    ignores_queue = is_replaceable or run.options.rules.conflict != "wait"
     if needs_only_own_key and ignores_queue:
         return True
     return run.other_requeues >= _REQUEUES_BEHIND_MAX
@@ -396,7 +402,7 @@ def _ask_and_sleep(run: Run, turn_queue: str) -> Blocked | None:
 
 def _ask(run: Run, turn_queue: str, *, to_park: tuple[str, Wait] | None = None, sleep_ms_max: int = 0) -> Blocked | None:
     """Send `AcquireAll`, and return None if it is granted.  `to_park`: the id and the message to park otherwise."""
-    needs_grant = bool(run.demand.needs or _message_lock(run))
+    needs_grant = bool(run.demand.needs or _message_lock(run) or run.ticket)
     if not needs_grant and run.reservation is None and run.id_to_check is None:
         return None
 
@@ -412,7 +418,7 @@ def _ask(run: Run, turn_queue: str, *, to_park: tuple[str, Wait] | None = None, 
         run.unwatch_lease()
         return answer
 
-    # The cluster has deleted the reservation with the grant, unless a resend has rewritten it for another message.
+    # The cluster has deleted the reservation with the grant, unless a publisher of release 0.9 has rewritten it for a resend.
     if not is_resent_id(run.id_of_copies):
         run.reservation = None
     if answer.delay_s:
@@ -434,9 +440,11 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
     if message_id is not None and not is_spare_wait:
         record_path = run_record_path(run.task, message_id)
 
-    reservation = None
-    if run.reservation is not None:
-        reservation = (run.reservation.path, run.reservation.version)
+    queued = None
+    if run.ticket is not None:
+        queued = (run.ticket.path, run.ticket.number)
+    elif run.reservation is not None:
+        queued = (run.reservation.path, run.reservation.version)
 
     may_have_copies = run.may_have_run_before or is_redelivered(run.request)
     return AcquireAll(
@@ -450,7 +458,8 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
         ordered=run.demand.ordered,
         route=run.demand.route,
         done=record_path,  # refuse if a copy has run
-        queued=reservation,  # delete it with the grant
+        queued=queued,  # end the reservation or the pending call with the grant
+        in_order=run.ticket is not None,
         own_lock=_message_lock(run),
         checks_label=run.options.rules.locks and may_have_copies,
         wait=wait,
@@ -604,10 +613,6 @@ def _check_under_lock(run: Run) -> Outcome:
         run.id_of_copies = message_id_of(run.request)
         if (outcome := run.check_copies()) is not None:
             return outcome
-    if (outcome := replacing.check_at_start(run)) is not None:
-        return outcome
-    if (outcome := debouncing.check_at_start(run)) is not None:
-        return outcome
 
     if run.parked_header is not None and run.options.rules.merges_waiting:
         parking.unpark_spare(run.task, run.parked_header.waiting_queue)

@@ -22,7 +22,7 @@ from celery.exceptions import Ignore
 from coord_celery.definition.options import GuardOptions
 from coord_celery.errors import CoordUnavailable, SingletonConflict, SingletonError
 
-#: The values of `Blocked.reason`, which explains them.  "done" and "served" are not among them: they need no decision.
+#: The values of `Blocked.reason`, which explains them.  "done", "served" and "replaced" need no decision.
 type Reason = Literal["copy", "full", "parked", "paused", "rate"]
 
 _DESCRIPTIONS: dict[Reason, str] = {"rate": "rate_limit is reached", "paused": "its limit is paused"}
@@ -251,15 +251,13 @@ def _wait(options: GuardOptions, message: Message, blocker: Blocker, waiting_max
     holder_is_no_conflict = blocker.is_ending or blocker.is_foreign
     if holder_is_no_conflict and message.has_one_need:
         timeout = None
-    elif timeout is None:
-        if blocker.kind is not BlockerKind.SHARED:  # at its timeout, a task loses its place in the queue
-            timeout = options.rules.parked_s
-    elif message.deadline is None:
-        deadline = math.ceil(message.now + timeout)
-    elif message.deadline <= message.now:
-        return timed_out(options, message.key)
-    else:
-        timeout = min(timeout, message.deadline - message.now)
+    if timeout is not None:
+        if message.deadline is None:
+            deadline = math.ceil(message.now + timeout)
+        elif message.deadline <= message.now:
+            return timed_out(options, message.key)
+        else:
+            timeout = min(timeout, message.deadline - message.now)
 
     return Outcome(
         Action.WAIT,

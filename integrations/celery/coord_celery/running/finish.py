@@ -31,18 +31,19 @@ from coord_celery.messages.copies import (
 from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
     FUNCTION_ERRORS_HEADER,
-    Condition,
+    TICKET_HEADER,
     headers_of_copies,
     is_resent_id,
     message_id_of,
     turn_queues,
 )
 from coord_celery.messages.task_message import TaskMessage, publish_again
+from coord_celery.pending import probes
 from coord_celery.pool import arrival_order
 from coord_celery.pool.deferred_acks import is_unacknowledged
-from coord_celery.reservations import replies, windows
+from coord_celery.reservations import replies
 from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_for_message
-from coord_celery.running import interruptions, results, retaking, unchecked
+from coord_celery.running import interruptions, results, retaking, unchecked, unstarted
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.waiting import parking
@@ -64,6 +65,8 @@ REQUEUE_IN_OUTAGE_S_MIN = 20.0
 def carry_out(run: Run, outcome: Outcome) -> None:
     """Do what precedes the body, or what happens instead of it.  Afterwards, `run.outcome` says what Celery gets."""
     run.outcome = outcome
+    if not outcome.comes_again:
+        probes.on_arrival(run.task.app.coord_link, run.headers)
     if outcome.action is Action.RUN:
         _start(run)
         return
@@ -89,6 +92,7 @@ def _start(run: Run) -> None:
     run.has_started = True
     unchecked.on_start(run)
     withdraw_reservation(run)
+    _use_ticket(run)
     acknowledge(run)
     if run.options.rules.is_over_at_start:
         release_at_start(run)
@@ -120,7 +124,8 @@ def _pass_on(run: Run, outcome: Outcome) -> Outcome:
     if outcome.comes_again:  # the reservation and the place in the queue belong to the new message
         run.reservation = None
         run.parked_header = None
-        run.window = None
+        run.ticket = None
+        run.unticketed = None
     return outcome
 
 
@@ -259,21 +264,35 @@ def withdraw_reservation(run: Run) -> None:
     message_id = run.id_of_copies
     if message_id is not None and is_resent_id(message_id):
         withdraw_for_message(link, reservation.path, message_id)
-    elif Condition.from_headers(run.headers) is not None:  # a replaceable task
-        withdraw(link, reservation, message_id_of(run.request))
     else:
         withdraw(link, reservation)
 
 
+def _use_ticket(run: Run) -> None:
+    """The grant has ended the pending call.  A retry keeps the ticket."""
+    ticket, run.ticket = run.ticket, None
+    if ticket is not None and run.unticketed is not None:
+        run.headers[TICKET_HEADER] = ticket.headers()[TICKET_HEADER]
+        _end_unticketed(run)
+
+
+def _end_unticketed(run: Run) -> None:
+    call, run.unticketed = run.unticketed, None
+    if call is not None:
+        link, message_id = run.task.app.coord_link, message_id_of(run.request) or ""
+        now_or_later(call.path, lambda: call.end(link.client(), run.task_id, message_id, has_started=run.has_started))
+
+
 def abandon_reservation(run: Run) -> None:
-    """Give up the reservation, or the window, of a message that does not run."""
+    """Give up the reservation, or the pending call, of a message that does not run."""
     reservation, run.reservation = run.reservation, None
-    window, run.window = run.window, None
-    if window is not None:
-        close_window = partial(windows.close, run.task.app.coord_link, window, run.task_id, message_id_of(run.request))
-        now_or_later(window.path, close_window)
+    ticket, run.ticket = run.ticket, None
+    link = run.task.app.coord_link
+    _end_unticketed(run)
+    if ticket is not None:
+        now_or_later(ticket.path, partial(unstarted.delete_pending, link, ticket, message_id_of(run.request)))
     if reservation is not None:
-        abandon(run.task.app.coord_link, reservation, run.id_of_copies or message_id_of(run.request))
+        abandon(link, reservation, run.id_of_copies or message_id_of(run.request))
 
 
 def release_at_start(run: Run) -> None:

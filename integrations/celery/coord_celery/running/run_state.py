@@ -23,12 +23,13 @@ from coord_celery.messages.headers import (
     FUNCTION_ERRORS_HEADER,
     ParkedHeader,
     Reservation,
-    WindowHeader,
+    Ticket,
     message_id_of,
     repeats_of,
 )
 from coord_celery.messages.stamps import WorkflowExecution, stamp_in
 from coord_celery.messages.task_message import queue_of
+from coord_celery.pending.unticketed import UnticketedCall, ticket_of
 from coord_celery.pool.shared_state import LossPolicy, Slot, StopCause
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.reservations.call_time import CallTime
@@ -112,8 +113,10 @@ class Run:
     request: Any = field(init=False)
     key: str = ""
     demand: Demand = _UNKNOWN
-    #: The debounce window of the task, until it is closed or a resent message takes it over.
-    window: WindowHeader | None = None
+    #: The ticket of a debounced or replaceable call, until it starts or ends, or a resent message takes it over.
+    ticket: Ticket | None = None
+    #: Set for as long if release 0.9 has queued that call.
+    unticketed: UnticketedCall | None = None
     #: The publisher's reservation of the task's key, until it is deleted or a resent message takes it over.
     reservation: Reservation | None = None
     #: Set if the task has waited in the cluster.  Reset as soon as the message is sent again or no copy of it can run.
@@ -125,8 +128,6 @@ class Run:
     call_time: CallTime | None = None
     #: If this run finishes, it has served such calls until this moment.
     served: Moment | None = None
-    #: Whether a newer call has the reservation, while this message may still run (`replacing.py`).
-    is_replaced: bool = False
     #: The locks and permits that the run holds.
     held: list[Part] = field(default_factory=list)
     #: The locks and permits of other runs in this thread that an eager call uses.
@@ -176,9 +177,11 @@ class Run:
         if run.is_inline:
             return run
 
-        run.reservation = Reservation.from_headers(run.headers)
+        run.unticketed = UnticketedCall.from_headers(run.headers)
+        run.ticket = ticket_of(run.headers)
+        if run.ticket is None:
+            run.reservation = Reservation.from_headers(run.headers)
         run.parked_header = ParkedHeader.from_headers(run.headers)
-        run.window = WindowHeader.from_headers(run.headers)
         # A message that may have run before always takes a lock.  A connection that may be lost is too common for that, so it
         # counts only if the task takes a lock anyway.
         may_have_unnoticed_copy = run.takes_lock and may_have_lost_connection(task)

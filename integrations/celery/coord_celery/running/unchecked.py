@@ -21,7 +21,7 @@ from coord_celery.cluster.cleanup import cleanup
 from coord_celery.cluster.paths import project_path, reservation_path
 from coord_celery.config.project import Project
 from coord_celery.errors import SingletonConflict
-from coord_celery.messages.headers import CALL_TIME_HEADER, CONDITION_HEADER, RECEIVED, Reservation, message_id_of, original_id
+from coord_celery.messages.headers import CALL_TIME_HEADER, RECEIVED, Reservation, message_id_of, original_id
 from coord_celery.reservations import call_time
 from coord_celery.reservations.call_time import CallTime
 from coord_celery.reservations.reservation import LATER_S, QueuedTask, withdraw_for_message
@@ -102,7 +102,7 @@ def _goes_first(queued: QueuedTask) -> bool:
 def _settle_reservation(run: Run) -> None:
     """If the publisher has got no answer to its write, find the reservation, or make sure that the write is not applied later."""
     reservation = run.reservation
-    if reservation is None or reservation.version or CONDITION_HEADER in run.headers:
+    if reservation is None or reservation.version:
         return
     link = run.task.app.coord_link
     message_id = message_id_of(run.request) or ""

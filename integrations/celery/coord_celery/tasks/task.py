@@ -26,7 +26,7 @@ from coord_celery.definition.declaration import complete
 from coord_celery.definition.models import converter_of
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
-from coord_celery.messages.headers import MONITORED_HEADER, TENANT_HEADER, WINDOW_HEADER
+from coord_celery.messages.headers import MONITORED_HEADER, TENANT_HEADER, TICKET_HEADER
 from coord_celery.messages.task_message import queue_of
 from coord_celery.publishing.many import publish_many
 from coord_celery.publishing.monitored import is_monitored
@@ -283,7 +283,7 @@ class GuardedTask(Task):  # type: ignore[misc]
             request = self.request
 
         run_headers = request.headers or {}
-        inherited = {name: value for name, value in run_headers.items() if name in (TENANT_HEADER, WINDOW_HEADER)}
+        inherited = {name: value for name, value in run_headers.items() if name in (TENANT_HEADER, TICKET_HEADER)}
         if "headers" in options and inherited:  # the caller's headers replace those of the run, so add ours again
             caller_headers = options["headers"] or {}
             options["headers"] = {**caller_headers, **inherited}

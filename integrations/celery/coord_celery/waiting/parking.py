@@ -32,7 +32,7 @@ import msgspec
 from celery import Celery, Task
 from msgspec.structs import replace
 
-from coord_celery.cluster.paths import lot_path, parked_id, spare_id
+from coord_celery.cluster.paths import OUTBOX_PATH, lot_path, parked_id, spare_id
 from coord_celery.definition.needs import Demand
 from coord_celery.messages.copies import held_long_s, is_redelivered, run_record_path
 from coord_celery.messages.headers import (
@@ -40,6 +40,7 @@ from coord_celery.messages.headers import (
     JOINED_HEADER,
     LINE_HEADER,
     MESSAGE_ID_HEADER,
+    OUTBOX_HEADER,
     PARKED_HEADER,
     PROJECT_HEADER,
     SPARE_HEADER,
@@ -97,6 +98,11 @@ def location_of(app: Celery, queue: str, id: str) -> Location:
     return Location(f"{app.coord_link.settings.namespace}{parking_path(app)}", queue, id)
 
 
+def location_of_pending(app: Celery, path: str) -> Location:
+    """Return where a pending call of the key at `path` waits.  Its publisher may give the app another name."""
+    return Location(f"{app.coord_link.settings.namespace}{OUTBOX_PATH}", path, id="")
+
+
 def wait_of(task: Task, demand: Demand, headers: dict[str, Any], *, timeout: float | None, waiting_max: int) -> tuple[str, Wait]:
     """Return the id and the `Wait` that park the running task's message if it cannot start.  `headers` are added to the message."""
     id, message = _message_of(task)
@@ -105,7 +111,7 @@ def wait_of(task: Task, demand: Demand, headers: dict[str, Any], *, timeout: flo
 
     timeout = _cap_timeout_at_expiry(task, timeout)
     wait_ms = None if timeout is None else math.ceil(1000 * timeout)
-    return id, replace(wait, wait_ms=wait_ms, waiting_max=int(waiting_max), label=_label_of(task.request.id))
+    return id, replace(wait, wait_ms=wait_ms, waiting_max=int(waiting_max), label=label_of(task.request.id))
 
 
 def spare_wait(task: Task, demand: Demand, waiting_id: str) -> tuple[str, Wait]:
@@ -157,11 +163,12 @@ def end_waits(app: Celery, task_ids: Iterable[object]) -> None:
     This is for revoked tasks: workers remember a revocation for three hours, and a task can wait for days.
     """
     jobs = Jobs(app.coord_link.client())
-    labels = [_label_of(task_id) for task_id in task_ids]
+    labels = [label_of(task_id) for task_id in task_ids]
     jobs.expire(parking_path(app), labels)
 
 
-def _label_of(task_id: object) -> str:
+def label_of(task_id: object) -> str:
+    """Return the name by which the cluster finds the waiting messages of a task."""
     return parked_id(str(task_id), retries=0, replacements=0)
 
 
@@ -293,7 +300,7 @@ def decode_message(message: bytes) -> TaskMessage:
     except (msgspec.DecodeError, RecursionError) as error:
         raise _unreadable_error(error) from error
 
-    if ParkedHeader.from_headers(parked.headers) is None:
+    if ParkedHeader.from_headers(parked.headers) is None and OUTBOX_HEADER not in parked.headers:
         raise TaskRefused(f"it cannot be read: the header {PARKED_HEADER} is missing")
     if unexpected := sorted((LOCAL_OPTIONS | _OWN_OPTIONS) & parked.options.keys()):
         raise TaskRefused(f"it cannot be read: a waiting task has no option {', '.join(unexpected)}")

@@ -16,11 +16,20 @@ from celery import Celery
 from coord_celery.brokers import connections
 from coord_celery.cluster.paths import app_path, listed_paths, project_path
 from coord_celery.config.project import Project
-from coord_celery.messages.headers import PROJECT_HEADER
+from coord_celery.messages.headers import PARKED_HEADER, PROJECT_HEADER
 from coord_celery.messages.signing import Keyring
 from coord_celery.messages.task_message import TaskMessage
-from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
+from coord_celery.waiting.parking import (
+    TaskRefused,
+    check_signature,
+    decode_message,
+    label_of,
+    location_of,
+    location_of_pending,
+    parking_path,
+)
 from coord_core import Client, Piece, errors
+from coord_core.protocol.pending import TakenCall
 
 logger = logging.getLogger("coord.celery")
 
@@ -126,6 +135,13 @@ class RefusedTasks:
             logger.error("task %s is deleted, because %s", parked.id, error)
         self._client.parking(parking_path(self._app)).unpark(parked.key, parked.id)
 
+    def add_pending(self, call: TakenCall, task_id: str, why: str) -> None:
+        """Refuse a pending call.  The caller deletes it."""
+        parked = Piece(
+            offset=0, key=call.path, id=label_of(task_id), message=call.message, expired=False, waited=0, ticket=call.ticket
+        )
+        self.add(parked, why)
+
     def __len__(self) -> int:
         return len(self._tasks)
 
@@ -145,9 +161,10 @@ class RefusedTasks:
         """Send a task to the broker, whether it is signed or not.  Raises `TaskRefused`, and the errors of the broker."""
         if task.message is None:
             raise TaskRefused(task.why)
+        message = task.message.with_turn(expired=False) if _was_parked(task.message) else task.message
         producer = connections.producer_for(self._app)
         with connections.opened(producer.connection):
-            task.message.with_turn(expired=False).as_dispatched().publish(self._app, producer)
+            message.as_dispatched().publish(self._app, producer)
         self.drop(task)
 
     def drop(self, task: RefusedTask) -> None:
@@ -158,9 +175,18 @@ class RefusedTasks:
         why = ""
         try:
             message = decode_message(parked.message)
-            check_signature(parked.message, Keyring.read(self._app), location_of(self._app, parked.key, parked.id))
+            if _was_parked(message):
+                location = location_of(self._app, parked.key, parked.id)
+            else:
+                location = location_of_pending(self._app, parked.key)
+            check_signature(parked.message, Keyring.read(self._app), location)
             if tasks is not self._tasks:
                 why = f"it waits for a worker of its project, {Project.parse(message.headers.get(PROJECT_HEADER))}"
         except TaskRefused as error:
             why = str(error)
         return RefusedTask(tasks, parked, message, why)
+
+
+def _was_parked(message: TaskMessage) -> bool:
+    """Otherwise it was a pending call."""
+    return PARKED_HEADER in message.headers

@@ -1,4 +1,4 @@
-"""Looks after the plugin's own messages with an ETA while a worker keeps them: requeued and debounced calls.
+"""Looks after the plugin's own messages with an ETA while a worker keeps them: requeued calls, and large debounced ones.
 
 - They must not keep the worker from taking other tasks (`adapter/delayed_messages.py`, ADR 135).
 - A call that has gone back to the broker in an outage need not sit out its pause if this worker can reach the cluster.
@@ -11,7 +11,7 @@ from celery import bootsteps
 
 from coord_celery.adapter import delayed_messages
 from coord_celery.adapter.steps import TASKS_STEP
-from coord_celery.messages.headers import ATTEMPT_HEADER, OUTAGE_HEADER, WINDOW_HEADER
+from coord_celery.messages.headers import ATTEMPT_HEADER, OUTAGE_HEADER, TICKET_HEADER, WINDOW_HEADER
 
 #: How often to look at the messages, in seconds.
 INTERVAL_S = 0.5
@@ -62,7 +62,7 @@ class DelayedCalls:
 
         if OUTAGE_HEADER in headers and headers[OUTAGE_HEADER] == headers.get("eta"):
             self._of_outage[request] = time.monotonic() + pause_s
-        if self._has_fixed_limit and (ATTEMPT_HEADER in headers or WINDOW_HEADER in headers):
+        if self._has_fixed_limit and any(name in headers for name in (ATTEMPT_HEADER, TICKET_HEADER, WINDOW_HEADER)):
             self._tags.add(delayed_messages.consumer_tag_of(request))
             self._consumer.call_soon(self._free_places)
 

@@ -8,11 +8,19 @@ from coord_celery.adapter.app import registered_task
 from coord_celery.adapter.steps import control_step
 from coord_celery.brokers.connections import driver_of
 from coord_celery.brokers.rabbitmq.adapter.mailbox import allow_spare_queue
-from coord_celery.brokers.rabbitmq.adapter.publishing import Confirmation
+from coord_celery.brokers.rabbitmq.adapter.publishing import Confirmation, ConfirmingProducer, can_confirm
 from coord_celery.messages.stamps import stamp_in
 
 #: The names of all guarded tasks of this process.  An app registers its tasks only when it is finalized, which `send_task` avoids.
 declared_names: set[str] = set()
+
+
+def confirming(app: Celery, producer: Any, name: str, headers: dict[str, Any]) -> Any:
+    """Return the producer that publishes a task."""
+    confirmation = confirmation_of(app, name, headers)
+    if confirmation is not Confirmation.NONE and can_confirm(producer.connection):
+        return ConfirmingProducer(producer, confirmation)
+    return producer
 
 
 def confirmation_of(app: Celery, name: str, headers: dict[str, Any]) -> Confirmation:

@@ -17,7 +17,7 @@ import msgspec
 from coord_celery.cluster import paths, revoked
 from coord_celery.cluster.paths import TaskResource
 from coord_celery.config.project import Project
-from coord_celery.reservations import windows
+from coord_celery.pending import unticketed
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.watching.reports import configuration, outcomes
 from coord_celery.watching.reports.outcomes import Runs, Shard, kind_key
@@ -307,8 +307,10 @@ def _parse_reservations(values: Mapping[str, Versioned]) -> Iterator[Reserved]:
 
 def _parse_queued_tasks(resource: TaskResource, value: bytes) -> list[QueuedTask]:
     if resource.part == "windows":
-        record = windows.decode(value)
-        return [QueuedTask(window.task_id, Project.parse(record.project), window.since, window.due) for window in record.pending]
+        fields = unticketed.fields_of(value)
+        project = Project.parse(fields.get("project"))
+        pending = [window for window in unticketed.windows_in(fields) if window.get("ticket", 0) > fields.get("started", 0)]
+        return [QueuedTask(window["task_id"], project, window["since"], window.get("due", 0)) for window in pending]
     if resource.part != "queued":
         return []
 

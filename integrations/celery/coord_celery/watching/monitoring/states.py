@@ -120,7 +120,7 @@ def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord,
     if snapshot.is_revoked(task.id):
         _set_state(task, State.REVOKED, task.since, "a worker drops its message when it gets it", path=task.path)
     elif reserved is not None:
-        task.has_key = reserved.resource.part == "queued" and not reserved.queued.is_replaceable
+        task.has_key = reserved.resource.part == "queued"
         task.due = reserved.queued.due
     return task
 

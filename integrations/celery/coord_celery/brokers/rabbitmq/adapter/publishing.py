@@ -8,14 +8,12 @@ sent, and would deliver each attempt afterwards.
 
 import logging
 import threading
-from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 from typing import Any
 
 from amqp.exceptions import ChannelError, MessageNacked
-from celery import Celery
 from kombu.exceptions import EncodeError, OperationalError
 
 logger = logging.getLogger("coord.celery")
@@ -34,22 +32,6 @@ class Confirmation(Enum):
     REQUIRED = auto()
     #: During an alarm, the message is left in the blocked connection, as without confirmations.
     UNLESS_BLOCKED = auto()
-
-
-def confirm_tasks(app: Celery, confirmation_of: Callable[[Celery, str, Any], Confirmation]) -> None:
-    """Publish each task as `confirmation_of(app, name, headers)` says.  This reads the app's settings."""
-    amqp = app.amqp
-    if getattr(amqp.send_task_message, "func", None) is not _send_task_message:
-        amqp.send_task_message = partial(_send_task_message, amqp.send_task_message, partial(confirmation_of, app))
-
-
-def _send_task_message(
-    send: Callable[..., Any], confirmation_of: Callable[..., Confirmation], producer: Any, name: str, message: Any, **options: Any
-) -> Any:
-    confirmation = confirmation_of(name, message[0])
-    if confirmation is not Confirmation.NONE and can_confirm(producer.connection):
-        producer = ConfirmingProducer(producer, confirmation)
-    return send(producer, name, message, **options)
 
 
 def can_confirm(connection: Any) -> bool:

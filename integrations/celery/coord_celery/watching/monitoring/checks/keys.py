@@ -7,7 +7,6 @@ from dataclasses import replace
 from operator import attrgetter
 
 from coord_celery.config.project import Project
-from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.watching.monitoring.checks.calls import clear_command, misrouted_call_of
 from coord_celery.watching.monitoring.checks.waits import gate_text
 from coord_celery.watching.monitoring.namespace import Namespace
@@ -111,8 +110,8 @@ def _keys_of_lost_messages(tasks: Sequence[TaskInfo], namespace: Namespace, late
         statement += f", and {plural(len(others), 'other key')}"
 
     to_do = (
-        f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, the first call after "
-        f"{PAUSE_S // 60} minutes sends it again; {clear_command(task)} frees the key at once. Also check that its queue has a "
+        f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, the next call has it sent "
+        f"again within about a minute; {clear_command(task)} frees the key at once. Also check that its queue has a "
         "worker, and none of another deployment: `celery -A APP inspect active_queues` lists all"
     )
 
