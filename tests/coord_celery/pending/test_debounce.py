@@ -248,6 +248,14 @@ def test_on_unavailable_applies_to_debounced_calls(declare, ran, monkeypatch, at
     assert ran == (["sent"] if at_publish == "send" else [])
 
 
+def test_status_works_on_a_cluster_without_pending_calls(sync, monkeypatch):
+    def refuse(*_):
+        raise errors.UnsupportedVersion("it needs version 7")
+
+    monkeypatch.setattr(PendingCalls, "key", refuse)
+    assert sync.coord_status(7) is None
+
+
 def test_call_that_is_both_kept_and_sent_runs_once(declare, ran, monkeypatch):
     sync, put = declare(debounce=SOON, on_unavailable=("send", "retry")), PendingCalls.put
 

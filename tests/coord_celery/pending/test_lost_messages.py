@@ -98,6 +98,17 @@ def test_copy_does_not_take_the_place_of_a_late_task_with_callbacks(app, declare
     assert ran == [first.result] == ["duplicate" if is_lost else "first"]
 
 
+def test_interrupted_copy_of_a_task_with_callbacks_runs_again(app, declare, ran, probe):
+    sync = declare(acks_late=True)
+    first = sync.apply_async((7, "lost"), link_error=app.signature("alarm"))
+    sync.delay(7, "duplicate")
+    probe()
+    _, copy = take_all(sync)
+    sync.app.coord_link.client().value("/celery/singleton/sync/account=7/queued").delete()  # as the grant of a killed run has
+    run(sync, copy, redelivered=True)
+    assert ran == [first.result] == ["duplicate"]
+
+
 def test_no_copy_is_sent_before_the_queued_task_is_due_or_while_it_is_parked(app, declare, probe):
     sync = declare(rerun_if_dirty=True)
     for _ in range(2):

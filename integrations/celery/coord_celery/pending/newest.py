@@ -98,7 +98,8 @@ def publish(task: Any, key: str, headers: dict[str, Any], options: dict[str, Any
         _throttled_log.warning("%s is sent at once, and replaces no other call: %s", task.name, error)
     except _UNAVAILABLE_ERRORS as error:
         if not task.singleton.rules.sends_in_outage:
-            publisher.withdraw_later()
+            if isinstance(error, errors.OutcomeUnknown):
+                publisher.withdraw_later()
             raise not_sent(task.name, key, error) from error
     # If the cluster has kept the call after all, the two messages are copies.
     return send(task_id=options.get("task_id") or uuid(), headers={**headers, OUTBOX_HEADER: stored.SENT})

@@ -90,7 +90,11 @@ class StatusQuery:
         return self._find_reserved(client)
 
     def _find_pending(self, client: Client) -> TaskStatus | None:
-        for call in find_key(self._task, self._key).calls:
+        try:
+            calls = find_key(self._task, self._key).calls
+        except errors.UnsupportedVersion:  # such a cluster has no pending calls
+            return None
+        for call in calls:
             is_given_up = call.size == 0 and -call.due_in_ms / 1000 > self._task.singleton.queued_ttl
             if call.state == "replaced" or is_given_up or is_revoked(client, call.task_id):
                 continue

@@ -228,7 +228,7 @@ def _ordered_locks(run: Run) -> list[str]:
 
 def _check_duplicate(run: Run) -> Outcome | None:
     """Return the outcome of a message that its publisher has marked as a duplicate."""
-    if WHILE_QUEUED_HEADER in run.headers and run.reservation is not None and not is_still_reserved(run.task, run.reservation):
+    if _is_needless_copy(run):
         return Outcome(Action.DROP, reason="the task that it is a copy of has started")
     if DUPLICATE_HEADER not in run.headers:
         return None
@@ -236,6 +236,14 @@ def _check_duplicate(run: Run) -> Outcome | None:
     if run.parked_header or run.request.retries:
         return None
     return skip(f"task {run.headers[DUPLICATE_HEADER]} was queued or running")
+
+
+def _is_needless_copy(run: Run) -> bool:
+    """Whether the message is the copy of a task with callbacks, which is queued no more (`pending/duplicate.py`)."""
+    if WHILE_QUEUED_HEADER not in run.headers or run.reservation is None:
+        return False
+    may_have_started = may_be_redelivered(run.request) or run.other_requeues > 0
+    return not may_have_started and not is_still_reserved(run.task, run.reservation)
 
 
 def _check_timeout_and_join(run: Run) -> Outcome | None:
