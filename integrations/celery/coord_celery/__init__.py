@@ -34,15 +34,14 @@ The way of one call of a `@singleton_task` with the default options, if no other
                  12. at the signal `task_postrun`, `on_ended` (`callbacks.py`) calls `end` (`running/runner.py`)
                  13. `end` and `release_locks` (`running/finish.py`) send the request that releases the lock
 
-Each process gets its client from `cluster/link.py`.  The `__init__.py` of `publishing/` and of `running/` say what happens at a
-conflict.  `messages/headers.py` has the plugin's headers, and `messages/task_message.py` the whole message with its route.
+The `__init__.py` of `publishing/` and of `running/` say what happens at a conflict.  `docs/architecture.md` lists all packages.
 
 The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as job, need and route.
 
     guarded task   A singleton or a limited task.  Any other task is *plain*.
-    call           One `delay()` or `apply_async()`.  But `Run.is_inline` means a direct or an eager call, which has no message.
-    key            The text, made of a call's arguments, that names its lock.  But `Demand.key` and `ParkedHeader.key` name the
-                   queue in which a message waits in the cluster.
+    call           One `delay()`, `apply_async()` or `task()`.  A direct or eager call is *inline*: it has no message.
+    key            The text, made of a call's arguments, that names its lock.
+    ticket         The number that orders the calls of a key.
     duplicate      A call that is dropped because a task with its key is queued or running (the task's options say which count).
                    That task *serves* the call: it does the call's work.
     reservation    A value in the cluster that marks a key as taken while its task is queued.  It only saves work: the lock keeps
@@ -52,33 +51,21 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     unchecked      A call that is sent without a reservation, because the cluster does not answer or is full.  It carries its time,
                    and is a duplicate if a run of its key has served it meanwhile (`running/unchecked.py`).
     window         The calls of a debounced task that share one run (`reservations/windows.py`).
-    message id     The id of one message.  A retry keeps its task id, but gets a new message id.  Stored data calls it `number`.
-    copy           The same message once more, for example because the broker has redelivered it.  Copies share their message id,
-                   and none may run after one of them has finished.  So the cluster *records* the id after a run that may have
-                   copies (`messages/copies.py`).
-    run            A `Run`: one message in the process that handles it, whether or not its body is called.  In `workflows/`, a run
-                   is one call of a workflow, and its *steps* are its messages.
-    demand         The locks, permits and rates that a run needs, and the queue in which it waits for them (`definition/needs.py`).
-    part           A lock, or permits of a limit, that a run holds (`Run.held`).
+    copy           The same message once more, for example because the broker has redelivered it.  Copies share their *message id*,
+                   which a retry does not, and none may run after one of them has finished (`messages/copies.py`).
+    run            A `Run`: one message or inline call in the process that handles it, whether or not its body is called.
+    demand         The locks, permits and rates that a run needs, and its *waiting queue* in the cluster (`definition/needs.py`).
     admit          To decide the *outcome* of a message: it runs, waits, is requeued, is skipped, fails or is dropped.
     park           To store a message in the cluster until it can have its needs, so that no worker waits (`waiting/parking.py`).
-                   The cluster calls a parked message a *piece*.
-    turn           The cluster hands out a parked message, which goes through the broker and is admitted again.  A turn grants
-                   nothing.  `QueuedTask.turn` is something else: it lets a replaced call run (`running/replacing.py`).
-    dispatcher     The thread of a worker that sends parked messages to the broker at their turn (`waiting/task_dispatcher.py`).
-    porter         The name of the dispatchers' lock, `/celery/apps/<app>/porter`.  One of them holds it, and the others wait.
+    turn           The cluster hands out a parked message, which goes through the broker and is admitted again.  It grants nothing.
+    dispatcher     The thread of one worker that sends parked messages to the broker at their turn (`waiting/task_dispatcher.py`).
     spare          A call that was skipped because a task with its key already waits, and is parked behind that task.  It runs only
                    if that task is revoked, expires or fails before its start (`waiting/parking.py`).
     requeue        A worker sends a message *back* to the broker with a delay, for example in an outage.  That is no retry.
     repeat         The message with which a worker sends a task again that it has stopped at a lost session (`running/repeats.py`).
     resend         A duplicate's publisher sends the queued task *again*, as its message may be lost (`publishing/sent_again.py`).
-    delivery       The name under which a pool process asks the main process to acknowledge a message (`pool/deferred_acks.py`).
-    ticket         The place of a message in its worker's order of arrival (`pool/arrival_order.py`), or of a debounced call among
-                   the calls of its key.
-    slot           The part of a worker's shared memory in which one pool process, or *child*, records its session and its fence.
-    fence          A `LossPolicy`: how a task is stopped if the worker's lease is about to end, as `on_lost` says.
-                   `Run.watch_lease` sets it before the request for a lock, and `pool/watchdog.py` or `worker/stopper.py` enforces
-                   it.  It has nothing to do with the fencing token.  With `RETAKE`, a run goes on (`running/retaking.py`).
+    loss policy    What happens to a task if the worker's lease is about to end, as `on_lost` says (`pool/shared_state.py`).
+    execution      One call of a workflow that has got the lock.  Its *steps* are its messages (`workflows/`).
     project        An app's name and broker.  Tasks of two projects share locks, but are never duplicates (`config/project.py`).
 """
 

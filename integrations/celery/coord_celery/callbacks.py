@@ -1,4 +1,4 @@
-"""What the plugin does when Celery calls it.  `adapter/` has the only places at which that happens.
+"""What the plugin does when Celery calls it.  The adapters have the only places at which that happens.
 
 A message can be that of a guarded task, a step of a workflow, both or neither.  The workflow's lock is the outer one.
 """

@@ -1,7 +1,8 @@
-"""The only package that uses private names of Celery, kombu and billiard, or replaces something of theirs.
+"""Uses private names of Celery, kombu and billiard, or replaces something of theirs.  Only packages named `adapter` may do that.
 
-It knows nothing of locks, and imports nothing else of the plugin.  What it wraps, it wraps once, and `coord_celery/callbacks.py`
-says what the plugin does there.  An import contract and `tests/coord_celery/test_adapter.py` check this border.
+Those in `brokers/` have the same for one broker.  They know nothing of locks, and import nothing else of the plugin.  What they
+wrap, they wrap once, and `coord_celery/callbacks.py` says what the plugin does there.  An import contract and
+`tests/coord_celery/test_adapter.py` check this border.
 
     releases.py          all internals that are used, the tested release, and the check at a worker's start
     signals.py           the signal handlers
@@ -12,11 +13,9 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     pools.py, steps.py   the pools that the plugin knows, and the order of bootsteps
     revoking.py          the wrappers of the commands `revoke` and `terminate`
     app.py, task.py      private attributes of an app and of a task
-    redis_*.py           changes to kombu's Redis channel, and leases on its unacknowledged messages
     forking.py           fresh locks for cached properties in a forked process
+    frames.py            tells from a stack whether a task's own code runs
     broker_errors.py     which errors of publishing are permanent
     remote_control.py    asks the workers over a connection of the plugin
-    quorum_queues.py     how Celery lets RabbitMQ delay messages
     delayed_messages.py  the messages that a worker keeps until their ETA
-    rabbitmq_*.py        waiting for the end of an alarm, messages with and without confirmations, a spare queue for remote control
 """

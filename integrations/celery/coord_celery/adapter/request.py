@@ -7,9 +7,9 @@ The class does up to four things for a task (`Duties`):
 - It reports the request's events and acknowledgements to the event recorder.
 - It reports how the task has ended to an observer.
 
-It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis (`redis_faults.py`).  And it
-reports a task as revoked if the process that should run it has found that out (`Revoked`).  If coord has killed the task's
-process, the task's `WorkerLostError` says so, unless the task is sent again.
+It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis
+(`brokers/redis/adapter/faults.py`).  And it reports a task as revoked if the process that should run it has found that out
+(`Revoked`).  If coord has killed the task's process, the task's `WorkerLostError` says so, unless the task is sent again.
 """
 
 import contextlib

@@ -3,7 +3,6 @@
 settings    the app's settings
 records     converts events to records of the topic and back
 details     what the plugin adds to Celery's events: keys, and why a task has waited or was skipped
-observer    reports the outcome of each message, also without a topic
 calls       records the calls that a publisher has sent, and its duplicates
 logs        records the warnings and errors that a worker and its tasks log
 buffer      the bounded queue from Celery's event loop to the recorder

@@ -7,5 +7,6 @@
     call      `delay()` calls `GuardedTask.apply_async`.  `publishing/` describes the way from there to the broker
     run       in the worker, the wrapped hooks, `GuardedTask.__call__` and the wrapped body call the runner: see `running/`
 
-`own.py` has the class of the plugin's own tasks.  `typed.pyi` tells type checkers what the decorators return.
+`internals.py` calculates a task's keys.  `own.py` has the class of the plugin's own tasks, such as that in `events_task.py`.
+`typed.pyi` tells type checkers what the decorators return.
 """

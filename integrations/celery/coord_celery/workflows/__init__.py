@@ -11,7 +11,7 @@ An *execution* is one call of a workflow that has got the lock, in a detached se
     failures.py   passes the error of a step on to the call
     calls.py      ends a call that no step has ended
 
-`coord_celery.messages.stamps` marks the signatures of a canvas as steps, and reads that from messages.
+`messages/stamps.py` marks the signatures of a canvas as steps, and reads that from messages.
 
 Rule: the body and the hooks of a step run only while its execution has the lock, and never beside a copy of the step.
 """

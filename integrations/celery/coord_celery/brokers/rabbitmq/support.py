@@ -46,7 +46,7 @@ def _is_guarded_or_step(app: Celery, name: str, headers: dict[str, Any]) -> bool
 
 
 class SpareMailboxStep(bootsteps.Step):  # type: ignore[misc]
-    """See `brokers/rabbitmq/adapter/mailbox.py`."""
+    """See `adapter/mailbox.py`."""
 
     label = "Coord spare mailbox"
 

@@ -1,6 +1,6 @@
 """The bootsteps that change how a worker takes messages from Redis.
 
-A full Redis ends no worker, and with `coord_safe_redis` a killed worker loses no message.  See `brokers/redis/adapter/fetching.py`.
+A full Redis ends no worker, and with `coord_safe_redis` a killed worker loses no message.  See `adapter/fetching.py`.
 """
 
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Decides whether a worker has the lease (`brokers/redis/redelivery/`) and safe fetching (`brokers/redis/safe_fetching.py`).
+"""Decides whether a worker has the lease (`redelivery/`) and safe fetching (`safe_fetching.py`).
 
 Rule: a default never stops a worker that plain Celery would start.  If its transport or its Redis does not support a feature, the
 worker logs one line and goes on without it.  If the app has asked for the feature, the worker does not start.

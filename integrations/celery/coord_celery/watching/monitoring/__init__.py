@@ -25,7 +25,7 @@
 
 Rule: the cluster decides whether a task runs, waits or is queued.  Events show how tasks have ended, and in which worker the others
 were seen last; that counts only while the worker's session is alive.  Workers report the broker, the queues and the last
-outcomes (`coord_celery.watching.reports`).  What is not known is a problem of its own, and never counts as fine.
+outcomes (`watching/reports/`).  What is not known is a problem of its own, and never counts as fine.
 
 All paths are without the client's namespace.  Times are seconds of the wall clock.
 """

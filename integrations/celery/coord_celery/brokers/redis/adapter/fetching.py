@@ -1,7 +1,7 @@
 """Takes messages from Redis: none while Redis is full, and with `coord_safe_redis` so that a killed worker loses none.
 
 Kombu takes a message with BRPOP, and records afterwards that the worker has it.  If the worker is killed in between, the message is
-lost.  With safe fetching, a script takes the message and records it in one step (`redis_scripts.py`).
+lost.  With safe fetching, a script takes the message and records it in one step (`scripts.py`).
 
 A script cannot wait.  If there is no message, the worker sends two commands at once.  BLMOVE waits for a message, and moves it to
 the queue's *exit*, a list of the plugin.  Redis then runs the script without a word from the worker, and that looks into the exits

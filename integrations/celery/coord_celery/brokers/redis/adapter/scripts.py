@@ -4,7 +4,7 @@ Rule: each script changes the queue, kombu's tables and the worker's lease in on
 in the lease, if that covers it, from the moment that it leaves its queue until it is acknowledged or requeued.  That includes
 messages that Celery discards.
 
-A full Redis (`redis_full.py`) refuses to hand out a message, because its task could neither store a result nor publish the next
+A full Redis (`full.py`) refuses to hand out a message, because its task could neither store a result nor publish the next
 task.  But it runs the other commands, which need no additional memory.  Kombu's own are in a MULTI, which it would refuse.
 """
 
@@ -149,7 +149,7 @@ def leased_at(message: Any) -> float | None:
 
 
 def exit_key(channel: Any, queue: str) -> str:
-    """Return the key of the queue's *exit*: the list into which a waiting worker moves the next message (`redis_fetching.py`)."""
+    """Return the key of the queue's *exit*: the list into which a waiting worker moves the next message (`fetching.py`)."""
     return key_beside(channel, queue, "exit")
 
 
