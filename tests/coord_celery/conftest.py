@@ -11,9 +11,11 @@ import json
 import signal
 import subprocess
 import sys
+import time
 import uuid
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -24,8 +26,11 @@ from celery import Celery
 from celery.backends import cache
 from celery.result import AsyncResult
 from coord_celery import init_app, singleton_task
+from coord_celery.pending import dispatcher as pending_dispatcher
+from coord_celery.pending import probes
 from coord_celery.pool.shared_state import process_started
 from coord_celery.waiting.parking import parking_path
+from coord_celery.waiting.sender import Sender
 
 import coord_core
 from tests.coord_celery.processes import children_of, is_running, with_our_path
@@ -463,3 +468,27 @@ def assert_no_overlap(runs, *, killed=()):
             assert end is not None, f"{earlier} of {key} has no end, but {later} follows"
             assert end <= later.start, f"{earlier} and {later} overlap"
             assert earlier.token < later.token, f"{later} has a token that is not above {earlier}'s"
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    """Return a function after which dispatchers take each message that is on its way for late."""
+
+    def impatient():
+        for module in (pending_dispatcher, probes):
+            monkeypatch.setattr(module, "LOST_S", -1)
+
+    return impatient
+
+
+@pytest.fixture
+def probe(app, impatient):
+    """Return a function that lets a new dispatcher make one round, in which each message that is on its way is late."""
+    impatient()
+
+    def probe():
+        time.sleep(0.002)
+        with closing(Sender(app)) as sender:
+            pending_dispatcher.Outbox(app, app.coord_link.client(), sender).serve()
+
+    return probe

@@ -4,14 +4,13 @@ import json
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from celery import Celery
 from coord_celery.brokers.connections import producer_for
 from coord_celery.config.project import Project
 from coord_celery.messages import headers as messages
-from coord_celery.messages.headers import Condition, ParkedHeader, Reservation, WindowHeader
-from coord_celery.reservations import windows
+from coord_celery.messages.headers import ParkedHeader, Reservation, Ticket
+from coord_celery.pending.unticketed import UnticketedCall
 from coord_celery.reservations.reservation import QueuedTask
 from kombu import Queue
 
@@ -74,7 +73,6 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
     ("name", "value", "text"),
     [
         ("coord_reservation", Reservation("/celery/a b/queued", 7), "7 /celery/a b/queued"),
-        ("coord_while_reserved", Condition(1_800_000_000), "replaceable 1800000000"),
         ("coord_called", ParkedHeader("n1", "/lock of a"), "n1 ok /lock of a"),
         ("coord_called", ParkedHeader("n1", "/lock", expired=True), "n1 expired /lock"),
     ],
@@ -89,14 +87,9 @@ def test_stored_data_calls_the_message_id_number() -> None:
     assert json.loads(queued.encode())["number"] == "n1"
     assert QueuedTask.decode(queued.encode()).message_id == "n1"
 
-    stored = b'{"windows":[{"task_id":"a","since":1.0,"number":"n2"}],"started_number":"n1"}'
-    decoded = windows.decode(stored)
-    assert (decoded.windows[0].message_id, decoded.started_message_id) == ("n2", "n1")
-    assert msgspec.json.encode(decoded) == stored
-
 
 @pytest.mark.parametrize("number", ["", "x", "-1", "1.5", "²", "①"])
 def test_header_with_an_invalid_number_counts_as_missing(number):
     assert Reservation.from_headers({"coord_reservation": f"{number} /a"}) is None
-    assert Condition.from_headers({"coord_while_reserved": f"replaceable {number}"}) is None
-    assert WindowHeader.from_headers({"coord_window": f"{number} /a"}) is None
+    assert Ticket.from_headers({"coord_order": f"{number} single /a"}) is None
+    assert UnticketedCall.from_headers({"coord_window": f"{number} /a"}) is None

@@ -1,7 +1,6 @@
 """A lost message swallows no later call, and a late one causes no second run.  Taking a message without running it loses it."""
 
 import os
-import time
 
 import pytest
 from celery import states
@@ -15,18 +14,6 @@ from coord_core import errors
 from coord_core.client.pending import PendingCalls
 from tests.coord_celery.queued import lock_of, parked, pending_of, run, run_next, take, take_all
 from tests.support.waiting import until
-
-
-@pytest.fixture
-def probe(app, impatient):
-    """Return a function that lets a new dispatcher make one round."""
-    impatient()
-
-    def probe():
-        time.sleep(0.002)
-        Outbox(app, app.coord_link.client(), Sender(app)).serve()
-
-    return probe
 
 
 @pytest.mark.parametrize("on_duplicate", ["return", "raise", "ignore"])

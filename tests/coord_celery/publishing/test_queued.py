@@ -14,29 +14,16 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 from celery import signature, states
 from click.testing import CliRunner
-from coord_celery import CoordUnavailable, DuplicateTask, SingletonOptions
+from coord_celery import CoordUnavailable, SingletonOptions
 from coord_celery.cluster.paths import reservation_path
 from coord_celery.commands.queue import queue
-from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reservations.reservation import QueuedTask, reserve
-from coord_celery.waiting.parking import decode_message, parking_path
+from coord_celery.waiting.parking import parking_path
 
 from coord_core import errors
 from tests.coord_celery.publishing.queue_length import waiting
 from tests.coord_celery.queued import dispatch, run, run_next, take
 from tests.support.waiting import until
-
-
-@pytest.fixture
-def later(monkeypatch):
-    """Let the publisher's clock go forward."""
-
-    def later(seconds):
-        clock = SimpleNamespace(time=lambda: time.time() + seconds, monotonic=time.monotonic, sleep=time.sleep)
-        monkeypatch.setattr("coord_celery.publishing.sent_again.time", clock)
-        monkeypatch.setattr("coord_celery.publishing.publish.time", clock)
-
-    return later
 
 
 def purge(app):
@@ -120,19 +107,6 @@ def test_call_tries_once_more_if_its_session_has_expired(declare, monkeypatch):
 # --- lost messages ---------------------------------------------------------------------------------------------------------------
 
 
-def test_task_whose_message_was_purged_is_sent_again_by_a_later_call(app, declare, later, ran):
-    sync = declare()
-    first = sync.delay(7, "first")
-    assert purge(app) == 1
-    assert (sync.delay(7).id, waiting(app)) == (first.id, 0), "it may just have been sent"
-    later(PAUSE_S + 1)
-    assert [sync.delay(7, "again").id for _ in range(3)] == [first.id] * 3
-    assert waiting(app) == 1, "it is sent only once"
-    assert run_next(sync) == first.id
-    assert (first.get(), ran) == ("again", ["again"])
-    assert sync.delay(7).id != first.id
-
-
 def contents(message):
     """Return all that a message carries, except its arguments and what tells it from its copies."""
     headers = {name: value for name, value in message.headers.items() if not name.startswith("coord_")}
@@ -164,11 +138,10 @@ OPTIONS = [
 
 
 @pytest.mark.parametrize(("options", "are_stored"), OPTIONS, ids=[",".join(options) for options, _ in OPTIONS])
-def test_late_message_is_replaced_only_by_one_that_carries_the_same(app, declare, later, ran, options, are_stored):
+def test_late_message_is_replaced_only_by_one_that_carries_the_same(app, declare, probe, ran, options, are_stored):
     sync = declare()
     first = sync.apply_async((7, "first"), **options)
     late = take(sync)
-    later(PAUSE_S + 1)
     own = {"link_error": signature("own"), "priority": 9, "time_limit": 5, "expires": 3600, "stamped_headers": ["own"], "own": 1}
     second = sync.apply_async((7, "second"), **own)
     assert ((second.id == first.id), sync.delay(7).id, waiting(app)) == (are_stored, second.id, 1)
@@ -188,66 +161,35 @@ def test_late_message_is_replaced_only_by_one_that_carries_the_same(app, declare
     ],
     ids=str,
 )
-def test_options_that_no_call_has_stored_do_not_reach_the_broker(app, declare, later, stored):
+def test_options_that_no_call_has_stored_do_not_reach_the_broker(app, declare, probe, stored):
     """A reservation is not signed, so it must not make a worker run another task."""
     sync = declare()
     sync.delay(7)
     first, value = take(sync), app.coord_link.client().value(reservation_path("sync", "account=7"))
     value.set(json.dumps(json.loads(value.get().value) | {"options": stored}).encode())
-    later(PAUSE_S + 1)
     result = sync.delay(7)
     second = take(sync)
     assert (second.headers["id"], second.payload, second.content_type) == (result.id, first.payload, first.content_type)
     assert result.id != first.headers["id"]
 
 
-def test_task_is_sent_again_to_its_own_queue_and_with_the_new_headers(app, declare, later):
-    sync = declare()
-    sync.apply_async((7,), headers={"trace": "old"})
-    purge(app)
-    later(PAUSE_S + 1)
-    sync.apply_async((7,), headers={"trace": "new"}, queue="elsewhere")
-    assert take(sync).headers["trace"] == "new"
-
-
-def test_late_retry_continues_its_chain_after_another_call_has_run(app, declare, later, ran):
+def test_late_retry_continues_its_chain_after_another_call_has_run(app, declare, probe, ran):
     sync = declare()
     sync.apply_async((7, "retry"), retries=1, chain=[sync.si(8, "next step")])
     late = take(sync)
-    later(PAUSE_S + 1)
     sync.delay(7, "call")
+    probe()
     run_next(sync), run(sync, late), run_next(sync)
     assert ran == ["call", "retry", "next step"]
 
 
-def test_next_call_resends_a_lost_task_after_a_failed_resend(app, declare, later, ran, monkeypatch):
-    sync = declare()
-    lost = sync.delay(7, "lost")
-    purge(app)
-    later(PAUSE_S + 1)
-    with monkeypatch.context() as broken:
-        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
-        with pytest.raises(ZeroDivisionError):
-            sync.delay(7)
-    assert sync.delay(7).id == run_next(sync) == lost.id
-
-
-def test_copy_of_a_task_whose_message_was_not_lost_does_not_run(app, declare, later, ran):
-    sync = declare()
-    first = sync.delay(7, "first")
-    later(PAUSE_S + 1)
-    sync.delay(7, "again")
-    assert (run_next(sync), run_next(sync), ran) == (first.id, first.id, ["first"])
-    assert (first.state, first.result) == (states.SUCCESS, "first")
-
-
-def test_message_that_arrives_after_its_copy_does_not_run(app, declare, later, ran):
+def test_message_that_arrives_after_its_copy_does_not_run(app, declare, probe, ran):
     """The message was only late: a worker kept it behind a long task.  `test_sent_again.py` tests all interleavings."""
     sync = declare()
     first = sync.delay(7, "first")
     late = take(sync)
-    later(PAUSE_S + 1)
     sync.apply_async((7, "again"), countdown=3600)
+    probe()
     assert run_next(sync) == first.id, "it was due, so it is sent at once"
     run(sync, late)
     run(sync, late, redelivered=True)
@@ -255,19 +197,19 @@ def test_message_that_arrives_after_its_copy_does_not_run(app, declare, later, r
     assert sync.delay(7).id != first.id
 
 
-def test_late_message_does_not_run_if_its_copy_was_skipped(app, declare, later, ran):
+def test_late_message_does_not_run_if_its_copy_was_skipped(app, declare, probe, ran):
     sync = declare(on_conflict="skip")
     sync.delay(7)
     late = take(sync)
-    later(PAUSE_S + 1)
     sync.delay(7)
+    probe()
     with app.coord_link.client().lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="another"):
         run_next(sync)
     run(sync, late)
     assert ran == []
 
 
-def test_resent_task_is_not_skipped_as_a_duplicate_of_its_own_waiting_message(app, declare, later, ran):
+def test_resent_task_is_not_skipped_as_a_duplicate_of_its_own_waiting_message(app, declare, probe, ran):
     """Both messages are the same retry, so they share one place."""
     sync = declare()
     retry = sync.apply_async((7, "retry"), retries=1)
@@ -275,8 +217,8 @@ def test_resent_task_is_not_skipped_as_a_duplicate_of_its_own_waiting_message(ap
     lot = client.parking(parking_path(app))
     with client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="another"):
         run_next(sync)
-        later(PAUSE_S + 1)
         sync.delay(7, "again")
+        probe()
         run_next(sync)
         assert lot.info().pieces == 1
         assert retry.state == "WAITING"
@@ -285,13 +227,13 @@ def test_resent_task_is_not_skipped_as_a_duplicate_of_its_own_waiting_message(ap
     assert ran == ["retry"]
 
 
-def test_late_message_waits_in_the_cluster_while_its_copy_runs(app, declare, later):
+def test_late_message_waits_in_the_cluster_while_its_copy_runs(app, declare, probe):
     """In the lock's queue it would get the lock afterwards, as a retry does whose earlier attempt is just ending."""
     sync = declare(on_conflict="skip")
     retry = sync.apply_async((7,), retries=1)
     late = take(sync)
-    later(PAUSE_S + 1)
     sync.delay(7)
+    probe()
     client = app.coord_link.client()
     lock, lot = (
         client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label=retry.id),
@@ -302,20 +244,6 @@ def test_late_message_waits_in_the_cluster_while_its_copy_runs(app, declare, lat
         until(lambda: lock.waiters() or lot.info(), "it waits")
         assert not lock.waiters()
         running.result(60)
-
-
-def test_task_with_an_eta_is_not_sent_again_before_it(app, declare, later):
-    sync = declare(on_duplicate="raise")
-    sync.apply_async((7,), countdown=3600)
-    purge(app)
-    later(PAUSE_S + 1)
-    with pytest.raises(DuplicateTask):
-        sync.apply_async((7,), countdown=3600)
-    assert waiting(app) == 0
-    later(PAUSE_S + 3601)
-    with pytest.raises(DuplicateTask):
-        sync.apply_async((7,), countdown=3600)
-    assert waiting(app) == 1
 
 
 def test_call_is_no_duplicate_of_a_task_that_is_due_much_later(app, declare, ran):
@@ -402,15 +330,6 @@ def test_clearing_does_not_touch_the_lock_of_a_running_task(app, declare):
 # --- on_duplicate="replace" ------------------------------------------------------------------------------------------------------
 
 
-def test_newer_call_replaces_the_queued_one(app, declare, ran):
-    sync = declare(on_duplicate="replace")
-    results = [sync.delay(7, text) for text in "abc"]
-    assert len({result.id for result in results}) == 3
-    assert [run_next(sync) for _ in results] == [result.id for result in results]
-    assert ran == ["c"]
-    assert [(result.state, result.result) for result in results] == [(states.SUCCESS, None)] * 2 + [(states.SUCCESS, "c")]
-
-
 def test_replaced_task_does_not_run_even_if_it_arrives_after_its_successor_has_run(app, declare, ran):
     """For example, the first call had a longer countdown."""
     sync = declare(on_duplicate="replace")
@@ -419,38 +338,6 @@ def test_replaced_task_does_not_run_even_if_it_arrives_after_its_successor_has_r
     sync.delay(7, "new")
     run_next(sync)
     assert run(sync, message) == first.id
-    assert ran == ["new"]
-
-
-@pytest.fixture
-def set_worker_clock(monkeypatch):
-    """Let the workers' clock differ from the publishers'."""
-
-    def set_worker_clock(ahead_s):
-        monkeypatch.setattr("coord_celery.running.replacing.time", SimpleNamespace(time=lambda: time.time() + ahead_s))
-
-    return set_worker_clock
-
-
-def test_replaceable_task_runs_after_its_reservation_has_ended(declare, ran, set_worker_clock):
-    """A worker whose clock is behind cannot see from the time that the reservation has expired."""
-    sync = declare(on_duplicate="replace", queued_ttl=0.05)
-    sync.delay(7, "text")
-    ended = time.time() + 0.1
-    until(lambda: time.time() > ended, "it has ended")
-    set_worker_clock(-1200)
-    run_next(sync)
-    assert ran == ["text"]
-
-
-def test_replaced_task_does_not_run_if_the_clock_of_its_worker_is_ahead(declare, ran, set_worker_clock):
-    sync = declare(on_duplicate="replace", queued_ttl=60)
-    sync.delay(7, "old")
-    old = take(sync)
-    sync.delay(7, "new")
-    set_worker_clock(1200)
-    run_next(sync)
-    run(sync, old)
     assert ran == ["new"]
 
 
@@ -464,43 +351,6 @@ def test_retry_takes_the_place_of_a_newer_task_that_has_expired(declare, ran):
     sync.apply_async((7, "retry"), retries=1)
     run_next(sync)
     assert ran == ["retry"]
-
-
-def test_call_during_a_run_is_sent_and_replaced_by_the_next(app, declare, ran):
-    sync = declare(on_duplicate="replace")
-    client = app.coord_link.client()
-    with client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="its run"):
-        results = [sync.delay(7, text) for text in "abc"]
-        assert "its run" not in {result.id for result in results}
-        run_next(sync)
-        run_next(sync)
-        run_next(sync)
-        lot = client.parking(parking_path(app))
-        assert [piece.id for key in lot.info().keys for piece in lot.waiting(key.key)] == [results[2].id]
-    assert ran == []
-
-
-def test_replaced_tasks_do_not_wait_for_the_end_of_a_long_run(app, declare, ran, monkeypatch):
-    """The newest one keeps waiting.  Otherwise it would run only after all others had been dropped, one after the other."""
-    monkeypatch.setattr("coord_celery.definition.options.REPLACED_POLL_INTERVAL_S", 0.001)
-    sync = declare(on_duplicate="replace")
-    client = app.coord_link.client()
-    lot = client.parking(parking_path(app))
-    with client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="its run"):
-        results = []
-        for text in "ab":
-            results.append(sync.delay(7, text))
-            run_next(sync)
-        until(lambda: lot.info().uncommitted == 2, "both are looked at again")
-        with lot.consume() as pieces, app.producer_pool.acquire() as producer:
-            for _ in results:
-                piece = next(pieces)
-                decode_message(piece.message).with_turn(expired=piece.expired).publish(app, producer)
-                pieces.worked_off()
-        assert [run_next(sync) for _ in results] == [result.id for result in results]
-        assert [result.state for result in results] == [states.SUCCESS, "WAITING"]
-        assert lot.info().pieces == 1
-    assert ran == []
 
 
 def test_failed_publish_keeps_the_older_task(app, declare, ran, monkeypatch):

@@ -11,7 +11,6 @@ from celery import states
 from coord_celery import DuplicateTask, Limit
 from coord_celery.definition.limit import root_of
 from coord_celery.messages.headers import STAND_IN_HEADER
-from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reservations.read_first import Reads
 from coord_celery.waiting.parking import parking_path
 
@@ -229,13 +228,13 @@ def test_call_that_has_waited_for_a_shared_limit_still_runs(app, declare, hold, 
     assert ran == ["call"]
 
 
-def test_stand_in_that_is_sent_again_is_still_one(declare, hold, monkeypatch):
+def test_stand_in_that_is_sent_again_is_still_one(declare, hold, probe):
     sync = declare()
     hold(sync)
     sync.delay(7)
     lost = take(sync)
-    monkeypatch.setattr("coord_celery.publishing.sent_again.PAUSE_S", -PAUSE_S)
     sync.delay(7)
+    probe()
     assert take(sync).headers[STAND_IN_HEADER] == lost.headers[STAND_IN_HEADER]
 
 

@@ -7,10 +7,10 @@ import pytest
 from coord_celery import CoordUnavailable
 from coord_celery.cluster.cleanup import cleanup
 from coord_celery.publishing import many, publish
-from coord_celery.reservations import windows
 from coord_celery.running import admission
 
 from coord_core import errors
+from coord_core.client.pending import PendingCalls
 from tests.coord_celery.queued import run_next, take
 
 
@@ -35,7 +35,7 @@ def lose_answer(monkeypatch):
             return [lost.pop()] * len(answers) if lost else answers
 
         monkeypatch.setattr(publish, "reserve", single(publish.reserve))
-        monkeypatch.setattr(windows, "write", single(windows.write))
+        monkeypatch.setattr(PendingCalls, "put", single(PendingCalls.put))
         monkeypatch.setattr(many, "gather", batch)
 
     monkeypatch.setattr(cleanup, "put", lambda *_: None)

@@ -15,12 +15,11 @@ import pytest
 from celery import Task, states
 from celery.worker import state as worker_state
 from celery.worker.control import Panel
-from coord_celery import CoordUnavailable, Limit, limited_task, singleton_task
+from coord_celery import CoordUnavailable, limited_task, singleton_task
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.cluster import revoked
 from coord_celery.messages.copies import run_record_path
-from coord_celery.reservations.reservation import confirm, reserve
-from coord_celery.running import admission, replacing
+from coord_celery.reservations.reservation import reserve
 
 from coord_core import errors
 from coord_core.client.jobs import Jobs
@@ -190,49 +189,6 @@ def test_retry_runs_despite_late_cleanup_of_the_first_attempts_reservation(app, 
     for step in steps:
         step()
     assert result.result == "retried"
-
-
-def test_task_frees_its_key_even_if_an_older_message_is_dropped_concurrently(declare, ran, monkeypatch):
-    """A reservation that stayed would take the place of every later retry."""
-    sync, check_turn = declare(on_duplicate="replace"), admission._check_timeout_and_join
-    sync.delay(7, "new")
-    sync.apply_async((7, "old"), retries=1)
-    new, old = take(sync), take(sync)
-
-    def drop_the_old_one(state):
-        monkeypatch.undo()
-        with ThreadPoolExecutor() as other_worker:
-            other_worker.submit(run, sync, old).result()
-        return check_turn(state)
-
-    monkeypatch.setattr(admission, "_check_timeout_and_join", drop_the_old_one)
-    run(sync, new)
-    sync.apply_async((7, "later retry"), retries=1)
-    run_next(sync)
-    assert ran == ["new", "later retry"]
-
-
-@pytest.mark.parametrize("options", [{}, {"limits": [Limit("crm", limit=5)]}], ids=["no limits", "limits"])
-@pytest.mark.parametrize("step", ["check", "check_at_start"])
-def test_task_frees_its_key_even_if_its_publisher_confirms_the_reservation_late(declare, ran, monkeypatch, step, options):
-    sync, read_state, confirmations = declare(on_duplicate="replace", **options), getattr(replacing, step), []
-    sync.delay(7, "old")
-    with monkeypatch.context() as slow:
-        slow.setattr("coord_celery.publishing.publish.confirm", lambda *args: confirmations.append(args))
-        sync.delay(7, "new")
-    old, new = take(sync), take(sync)
-
-    def read_and_confirm(state):
-        monkeypatch.undo()
-        found = read_state(state)
-        confirm(*confirmations.pop())
-        return found
-
-    monkeypatch.setattr(replacing, step, read_and_confirm)
-    run(sync, new), run(sync, old)
-    sync.apply_async((7, "later retry"), retries=1)
-    run_next(sync)
-    assert ran == ["new", "later retry"]
 
 
 # --- calls with one task id ------------------------------------------------------------------------------------------------------
