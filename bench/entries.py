@@ -18,7 +18,7 @@ from coord_core.protocol.groups import GroupJoin
 from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, Need, Pause, Recheck, Wait
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockRelease
-from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit, PieceName, Purge
+from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit, ParkingSettle, PieceName, Purge
 from coord_core.protocol.remote_calls import WorkSubmit
 from coord_core.protocol.semaphores import SemaphoreAcquire, SemaphoreSetLimit
 from coord_core.protocol.streams import Subscribe
@@ -221,6 +221,14 @@ def _(cluster: Cluster) -> Command:
     cluster.time_ms += 100
     list(_entry_durations(cluster, Tick()))
     return cluster.call(session, ParkingCommit("/p", 1_000))
+
+
+@case("the first 100 of 100,000 deliveries are committed one by one")
+def _(cluster: Cluster) -> Command:
+    session = _park_jobs(cluster, 100_000, lambda _: (_LIMIT,), wait_ms=100)
+    cluster.time_ms += 100
+    list(_entry_durations(cluster, Tick()))
+    return cluster.call(session, ParkingSettle("/p", tuple(range(100))))
 
 
 @case("the first of 10,000 keys of jobs are rechecked")

@@ -87,6 +87,7 @@ Other limits refuse no request, but drop or postpone something:
 - After OVERTAKEN_MAX (100) others, the waiter with an order that has waited longest is next (`sorted_waiters`).
 - One `Recheck` handles at most KEYS_RECHECKED_MAX (100) keys, and one command ends at most TURNS_ENDED_MAX (100) turns or waits of
   jobs.  One `Expire` has at most LABELS_MAX (100) labels, and one `Purge` at most PIECES_PURGED_MAX (100) pieces.
+  One `ParkingSettle` has at most DELIVERIES_SETTLED_MAX (100) deliveries.
 - A job collects its needs after MOVES_MAX (2) moves between lines, for at most COLLECT_MS_MAX (3,600,000) ms (`scheduler`).
 - A job gets firm claims after MISSES_MAX (2) turns in vain, and one with a rate after up to RATE_MISSES_MAX (4) of one kind.
 - In a route's lane for rates, at most DELAYED_TURNS_MAX (48) turns are delayed, each for at most DELAYED_MS_MAX (15,000) ms.

@@ -28,6 +28,8 @@ DELIVERIES_COMMITTED_MAX = 1_000
 PIECES_NAMED_MAX = 1_000
 #: Maximum number of pieces in one `Purge`.
 PIECES_PURGED_MAX = 100
+#: Maximum number of deliveries in one `ParkingSettle`.
+DELIVERIES_SETTLED_MAX = 100
 
 
 # --- operations ------------------------------------------------------------------------------------------------------------------
@@ -84,6 +86,18 @@ class ParkingCommit(OperationStruct, frozen=True, tag=43):
     offset: int
 
 
+class ParkingSettle(OperationStruct, frozen=True, tag=58):
+    """Commit single deliveries, and mark others as *stalled*.  Answers `Done`.  `NotHolder` if this is not the consumer.
+
+    The consumer cannot process a stalled delivery for now.  It keeps its offset and its message, and its job claims nothing.  The
+    consumer's position does not move, so the next consumer gets it again.  Offsets without a delivery are ignored (ADR 140).
+    """
+
+    path: str
+    done: tuple[int, ...]
+    stalled: tuple[int, ...] = ()
+
+
 class ParkingRelease(OperationStruct, frozen=True, tag=44):
     """Stop being the consumer.  Answers `Done`, also if this attachment is not the consumer."""
 
@@ -112,7 +126,7 @@ class PieceName(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Purge(OperationStruct, frozen=True, tag=55):
     """Remove these pieces, unless a consumer may be working on them.  Answers `Purged`.
 
-    A piece that was delivered is removed only if that is not committed, and the lot has no consumer.
+    A piece that was delivered is removed only if that is not committed, and it is stalled or the lot has no consumer.
     """
 
     path: str
@@ -212,6 +226,8 @@ class ParkedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: For jobs (`jobs`): why the first one waits for `gate`.  "full", "rate" or "paused"; "route": turns do not reach the workers;
     #: "turn": other jobs go first, or none waits.  Empty for other pieces.
     reason: str = ""
+    #: The number of deliveries that are stalled (`ParkingSettle`).  Those that have not expired also count as `called`.
+    stalled: int = 0
 
 
 class ParkingState(AnswerStruct, frozen=True, tag=140):
@@ -227,6 +243,8 @@ class ParkingState(AnswerStruct, frozen=True, tag=140):
     keys_total: int
     keys: tuple[ParkedKey, ...]
     consumer: Owner | None = None
+    #: How many of the uncommitted deliveries are stalled.
+    stalled: int = 0
 
 
 class WaitingPiece(msgspec.Struct, frozen=True, array_like=True, gc=False):

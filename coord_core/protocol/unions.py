@@ -83,6 +83,7 @@ Operation = (
     | parking.ParkingRelease
     | parking.CallNext
     | parking.Purge
+    | parking.ParkingSettle
     | jobs.AcquireAll
     | jobs.Retake
     | jobs.Recheck
@@ -265,6 +266,7 @@ FREEING: frozenset[type] = frozenset(
         parking.Unpark,
         parking.CallNext,
         parking.ParkingCommit,
+        parking.ParkingSettle,
         parking.ParkingRelease,
         pending.DeleteCall,
         pending.SettleCalls,

@@ -106,6 +106,7 @@ ROWS: dict[str, set[type]] = {
         parking.Purge,
         parking.ParkingClaim,
         parking.ParkingCommit,
+        parking.ParkingSettle,
         jobs.Recheck,
         jobs.Expire,
     },

@@ -35,7 +35,17 @@ from coord_core.protocol.jobs import (
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
-from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit, ParkingRelease, PieceName, Purge, Unpark
+from coord_core.protocol.parking import (
+    CallNext,
+    Park,
+    ParkingClaim,
+    ParkingCommit,
+    ParkingRelease,
+    ParkingSettle,
+    PieceName,
+    Purge,
+    Unpark,
+)
 from coord_core.protocol.pending import (
     OUTBOX,
     SEND_AND_REGISTER,
@@ -386,6 +396,12 @@ def _parking_commit(it: Everything) -> GeneratedRequest:
     return claimed.process, ParkingCommit(claimed.operation.path, it.random.choice((0, 1, 2, 5, 10, 20, 40)))
 
 
+def _parking_settle(it: Everything) -> GeneratedRequest:
+    claimed = it.last(ParkingClaim, keeps=0.9)
+    done, stalled = (tuple(it.random.sample(range(40), count)) for count in (4, 20))
+    return claimed.process, ParkingSettle(claimed.operation.path, done, stalled)
+
+
 def _parking_release(it: Everything) -> GeneratedRequest:
     claimed = it.last(ParkingClaim)
     return claimed.process, ParkingRelease(claimed.operation.path)
@@ -621,6 +637,7 @@ OPERATIONS: dict[type, Callable[[Everything], GeneratedRequest]] = {
     Purge: _purge,
     ParkingClaim: _parking_claim,
     ParkingCommit: _parking_commit,
+    ParkingSettle: _parking_settle,
     ParkingRelease: _parking_release,
     CallNext: _call_next,
     AcquireAll: _acquire_all,

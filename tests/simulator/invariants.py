@@ -365,6 +365,9 @@ def _check_parked_message_index(lot: Lot) -> None:
     delivered = {piece.delivery: piece for piece in kept if piece.delivery is not None}
     assert {offset: piece for offset, (_, piece) in lot.deliveries.items()} == delivered
     assert all(offset < lot.end for offset in lot.deliveries)
+    assert all(delivered.get(piece.delivery) is piece for piece in pieces if piece.stalled)
+    assert all(queue.stalled == sum(piece.stalled for piece in queue.pieces.values()) for queue in lot.queues.values())
+    assert lot.stalled == sum(piece.stalled for piece in pieces)
     assert list(lot.segments) == sorted(lot.segments)
     for number, found in lot.segments.items():
         places = [piece.offset for piece in kept if piece.segment == number]

@@ -134,6 +134,8 @@ class ParkedKeyStatus:
     oldest: float
     #: For Celery's tasks: why the first one waits for `lock` (`ParkedKey.reason`). Empty for other work.
     reason: str = ""
+    #: For Celery's tasks: how many are delivered, but cannot be sent because their queue in the broker is down.
+    stalled: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +155,7 @@ class ParkingStatus:
         consumer: The process that consumes the lot; None: nobody.
         keys_total: Number of keys.
         keys: The keys, sorted, as many as were asked for.
+        stalled: The uncommitted tasks of Celery whose queue in the broker is down.
     """
 
     path: str
@@ -162,6 +165,7 @@ class ParkingStatus:
     consumer: Owner | None
     keys_total: int
     keys: tuple[ParkedKeyStatus, ...]
+    stalled: int = 0
 
 
 @made_by("parking")
@@ -316,7 +320,7 @@ class AsyncParkingLot(Handle):
         if not state.lot:
             return None
         counts = (state.pieces, state.bytes, state.uncommitted, state.consumer, state.keys_total)
-        return ParkingStatus(self.path, *counts, tuple(map(_to_key_status, state.keys)))
+        return ParkingStatus(self.path, *counts, tuple(map(_to_key_status, state.keys)), state.stalled)
 
     # --- consuming ---------------------------------------------------------------------------------------------------------------
 
@@ -337,11 +341,8 @@ class AsyncParkingLot(Handle):
         Args:
             commit: Commit processed pieces from time to time. False: call `commit` yourself.
         """
-        sharing = self._client.sharing.setdefault(self._key, Sharing())
         own = AsyncParkingLot(self._client, self.path, self._owner)  # unlike this handle, it stays in this process
-        consumer = Consumer(_ParkingSource(own, sharing), "earliest", commit=check_bool("commit", commit))
-        self._client.consumers.add(consumer)
-        return consumer
+        return ParkingSource(own).consumer(commit=check_bool("commit", commit))
 
     async def commit(self, offset: IntLike) -> int:
         """Record that all pieces before `offset` were processed; return the lot's offset.
@@ -415,9 +416,9 @@ class AsyncParkingLot(Handle):
         claim = await self.claim()
         return None if claim is None else Position(self._client.claimed[self._key].topic, claim.committed or 0)
 
-    async def _fetch(self, start: int) -> ParkingFetched:
+    async def _fetch(self, start: int, count: int) -> ParkingFetched:
         """Fetch one batch of the pieces that were delivered and are not committed."""
-        fetched: ParkingFetched = await self._client.driver().ask(ParkingFetch(self._full_path, start, _FETCH_BATCH_SIZE))
+        fetched: ParkingFetched = await self._client.driver().ask(ParkingFetch(self._full_path, start, count))
         return fetched
 
     def _driver(self) -> Driver:
@@ -433,16 +434,22 @@ class AsyncParkingLot(Handle):
         return await self._client.driver().run(operation, self._full_path, release=release)
 
 
-class _ParkingSource:
+class ParkingSource:
     """A lot as its consumer sees it."""
 
     kind = "parking"
     is_group = True
 
-    def __init__(self, lot: AsyncParkingLot, sharing: Sharing) -> None:
+    def __init__(self, lot: AsyncParkingLot) -> None:
         self._lot = lot
         self.full_path = lot._full_path
-        self.sharing = sharing
+        self.sharing = lot._client.sharing.setdefault(lot._key, Sharing())
+        self.batch_size = _FETCH_BATCH_SIZE
+
+    def consumer(self, *, commit: bool) -> Consumer[Piece]:
+        consumer = Consumer(self, "earliest", commit=commit)
+        self._lot._client.consumers.add(consumer)
+        return consumer
 
     def driver(self) -> Driver:
         return self._lot._driver()
@@ -461,7 +468,7 @@ class _ParkingSource:
         await self._lot.commit(offset)
 
     async def fetch(self, start: int) -> Fetched[Piece]:
-        fetched = await self._lot._fetch(max(0, start))
+        fetched = await self._lot._fetch(max(0, start), self.batch_size)
         return Fetched(fetched.lot, [(each.offset, _to_piece(each)) for each in fetched.deliveries], fetched.next, fetched.end)
 
     def message(self, number: int, record: TopicRecord) -> Piece:
@@ -477,4 +484,4 @@ def _to_piece(found: Delivery) -> Piece:
 
 
 def _to_key_status(found: ParkedKey) -> ParkedKeyStatus:
-    return ParkedKeyStatus(found.key, found.gate, found.waiting, found.called, found.oldest_ms / 1000, found.reason)
+    return ParkedKeyStatus(found.key, found.gate, found.waiting, found.called, found.oldest_ms / 1000, found.reason, found.stalled)

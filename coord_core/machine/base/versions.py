@@ -42,6 +42,7 @@ What each version added:
         parked pieces can be read with their messages, and purged (`parking`)
     7   a job that runs on after its session has ended takes its permits again, even above the limit (`retaking`)
         the state has the last finished run of each lock, and refuses a job whose work that run has done (`last_runs`)
+        the consumer of a parking lot can commit single deliveries, and leave others stalled (`parking`)
         a key has a pending call, which a later one replaces, and a dispatcher sends (`pending`)
 """
 

@@ -23,6 +23,7 @@ The terms for jobs (ADR 95 has an example):
                    claim is *firm*.
     route          The broker's queue to which a job's message goes.  Its jobs with a rate form a separate *lane*.
     delayed, late  A turn that has not come back in time.  A delayed turn still claims its rates.  A late turn claims nothing.
+    stalled        A delivery that the dispatcher cannot send for now.  In `rooms`: a job whose line is ignored for now.
     contest        The jobs that need the same limits, and have found them free only at different times.
     collecting     One job of a contest claims some of its needs while it waits for another.
 """

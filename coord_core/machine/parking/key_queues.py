@@ -7,6 +7,7 @@ A piece is in one of these states, in this order:
 - *waiting*: in `KeyQueue.waiting`.
 - *called*: in `KeyQueue.called`.  Its consumer has not committed its delivery; or has, and has not acquired the lock yet.
 - *expired* instead of called: it has a delivery, and is in neither table.  With the commit, the message is deleted.
+- *stalled* as well as called or expired: its consumer has passed over its delivery, and will commit it later.
 - removed.  The queue remembers the position of a piece that was called.
 """
 
@@ -78,6 +79,7 @@ class Piece(Named):
         "segment",
         "since_ms",
         "size",
+        "stalled",
         "timer",
     )
 
@@ -97,13 +99,14 @@ class Piece(Named):
         self.delivery: int | None = None
         self.expired = False
         self.committed = False
+        self.stalled = False
         #: True if the awaited lock was granted after this message was delivered, whether to the message's consumer or to a faster
         #: client.
         self.granted = False
 
 
 class KeyQueue(Named):
-    __slots__ = ("called", "granted", "key", "lock_path", "path", "permits", "pieces", "positions", "rank", "waiting")
+    __slots__ = ("called", "granted", "key", "lock_path", "path", "permits", "pieces", "positions", "rank", "stalled", "waiting")
 
     kind: ClassVar[str] = "bay"
 
@@ -122,6 +125,8 @@ class KeyQueue(Named):
         self.called: dict[str, Piece] = {}
         #: The first this many messages in `called` have seen a grant of the awaited lock since they were delivered.
         self.granted = 0
+        #: The number of its pieces that are stalled.
+        self.stalled = 0
         #: This queue's sort key in `waiting_queues`.  It consists of the number of delivered messages, the permits per message, and
         #: the position of the first waiting message.  It is None if no message waits.
         self.rank: tuple[int, int, LogIndex] | None = None
@@ -157,7 +162,7 @@ class KeyQueue(Named):
 
 
 class Lot(Named):
-    __slots__ = ("bytes", "deliveries", "end", "groups", "keys", "number", "offsets", "pieces", "queues", "segments")
+    __slots__ = ("bytes", "deliveries", "end", "groups", "keys", "number", "offsets", "pieces", "queues", "segments", "stalled")
 
     kind: ClassVar[str] = "parking"
 
@@ -177,6 +182,8 @@ class Lot(Named):
         self.end = 0
         self.deliveries: dict[int, tuple[KeyQueue, Piece]] = {}
         self.offsets: list[int] = []
+        #: How many of these deliveries are stalled.
+        self.stalled = 0
         #: Parked messages are read by at most one consumer group, which works like that of a topic.
         self.groups: dict[str, ConsumerGroup] = {}
 
@@ -207,13 +214,32 @@ class Lot(Named):
     def withdraw(self, piece: Piece) -> None:
         """Remove a delivery that is not committed."""
         assert piece.delivery is not None
-        del self.deliveries[piece.delivery]
         del self.offsets[bisect_left(self.offsets, piece.delivery)]
+        self.pop_delivery(piece.delivery)
+
+    def pop_delivery(self, offset: int) -> tuple[KeyQueue, Piece]:
+        """Remove a delivery whose offset the caller has removed from `offsets`."""
+        queue, piece = self.deliveries.pop(offset)
+        if piece.stalled:
+            piece.stalled = False
+            self._count_stalled(queue, -1)
+        return queue, piece
+
+    def stall(self, queue: KeyQueue, piece: Piece) -> None:
+        if not piece.stalled:
+            piece.stalled = True
+            self._count_stalled(queue, 1)
+
+    def _count_stalled(self, queue: KeyQueue, by: int) -> None:
+        self.stalled += by
+        queue.stalled += by
 
     def restore(self, queue: KeyQueue, piece: Piece) -> None:
         assert piece.delivery is not None
         insort(self.offsets, piece.delivery)
         self.deliveries[piece.delivery] = queue, piece
+        if piece.stalled:
+            self._count_stalled(queue, 1)
 
 
 class LotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -226,7 +252,7 @@ class LotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     groups: list[ConsumerGroupRow]
 
 
-class PieceRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PieceRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """A piece in a snapshot."""
 
     id: str
@@ -241,6 +267,7 @@ class PieceRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expired: bool
     committed: bool
     granted: bool
+    stalled: bool = False
 
 
 class KeyQueueRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -294,7 +321,7 @@ def state(row: msgspec.Struct) -> Any:
 def piece_row(piece: Piece) -> PieceRow:
     timer = None if piece.timer is None else piece.timer.row()
     ahead_of = (piece.segment, piece.offset, piece.size)
-    flags = (piece.expired, piece.committed, piece.granted)
+    flags = (piece.expired, piece.committed, piece.granted, piece.stalled)
     return PieceRow(piece.id, piece.position, piece.since_ms, piece.grace_ms, *ahead_of, timer, piece.delivery, *flags)
 
 
@@ -304,3 +331,4 @@ def restore_piece(piece: Piece, row: PieceRow) -> None:
     piece.segment, piece.offset, piece.size = row.segment, row.offset, row.size
     piece.delivery = row.delivery
     piece.expired, piece.committed, piece.granted = row.expired, row.committed, row.granted
+    piece.stalled = row.stalled

@@ -8,6 +8,7 @@ Rules (ADR 14):
 - A called piece keeps its place until its consumer has committed it and the lock was granted after the call.  If the lock is not
   granted after the commit, the piece keeps its place until its grace period ends.
 - A called piece that is parked again gets its former position.  Its delivery is withdrawn if it is not committed.
+- The consumer can leave a delivery *stalled*, and commit later ones.  Its piece keeps its place for as long as that takes.
 - A piece doesn't belong to a session: it stays when the session that parked it ends.  Only the claim of the consumer ends.
 - A lot exists as long as it has a piece or a consumer, and a key queue as long as it has a piece.
 """
@@ -70,6 +71,7 @@ from coord_core.protocol.jobs import RATE
 from coord_core.protocol.locks import ListedLock
 from coord_core.protocol.parking import (
     DELIVERIES_COMMITTED_MAX,
+    DELIVERIES_SETTLED_MAX,
     PIECES_PURGED_MAX,
     CalledNext,
     CallNext,
@@ -86,6 +88,7 @@ from coord_core.protocol.parking import (
     ParkingFull,
     ParkingInfo,
     ParkingRelease,
+    ParkingSettle,
     ParkingState,
     PieceName,
     Purge,
@@ -129,6 +132,7 @@ class Parking:
             CallNext: self._deliver_next_message,
             ParkingClaim: self._register_consumer,
             ParkingCommit: self._commit_deliveries,
+            ParkingSettle: self._settle,
             ParkingRelease: self._release_consumer,
         }
 
@@ -290,13 +294,20 @@ class Parking:
         claim = TopicClaim(operation.path, GROUP, operation.owner, operation.takeover)
         return self._consumer_groups.claim(attachment, request, lot, claim)
 
-    def _commit_deliveries(self, attachment: Attachment, request: RequestNumber, operation: ParkingCommit) -> Result:
-        lot = self._names.find(operation.path, Lot)
+    def _find_consumed(self, attachment: Attachment, path: str) -> Lot | Failed:
+        """Return the lot, if this attachment is its consumer."""
+        lot = self._names.find(path, Lot)
         if isinstance(lot, Failed):
             return lot
         claim = None if lot is None else claim_of(lot)
         if lot is None or claim is None or claim.attachment is not attachment:
-            return failures.refuse(errors.NotHolder, f"this process is not the consumer of {operation.path}", path=operation.path)
+            return failures.refuse(errors.NotHolder, f"this process is not the consumer of {path}", path=path)
+        return lot
+
+    def _commit_deliveries(self, attachment: Attachment, request: RequestNumber, operation: ParkingCommit) -> Result:
+        lot = self._find_consumed(attachment, operation.path)
+        if isinstance(lot, Failed):
+            return lot
         count = bisect_left(lot.offsets, operation.offset)
         if count > DELIVERIES_COMMITTED_MAX:
             return failures.invalid(
@@ -306,10 +317,39 @@ class Parking:
         if not isinstance(committed, Failed):
             done = lot.offsets[:count]
             del lot.offsets[:count]
-            for queue in dict.fromkeys([self._commit_delivery(lot, offset) for offset in done]):
-                if not isinstance(queue, JobQueue):
-                    self._deliver_messages(lot, queue)
+            self._commit_offsets(lot, done)
         return committed
+
+    def _settle(self, attachment: Attachment, request: RequestNumber, operation: ParkingSettle) -> Result:
+        count = len(operation.done) + len(operation.stalled)
+        if count > DELIVERIES_SETTLED_MAX:
+            return failures.over_limit("deliveries to settle", DELIVERIES_SETTLED_MAX, count)
+        lot = self._find_consumed(attachment, operation.path)
+        if isinstance(lot, Failed):
+            return lot
+
+        for offset in operation.stalled:
+            if offset in lot.deliveries:
+                self._stall_delivery(lot, offset)
+        done = sorted({offset for offset in operation.done if offset in lot.deliveries})
+        for offset in done:
+            del lot.offsets[bisect_left(lot.offsets, offset)]
+        self._commit_offsets(lot, done)
+        return _DONE
+
+    def _stall_delivery(self, lot: Lot, offset: int) -> None:
+        queue, piece = lot.deliveries[offset]
+        self._names.get_for_update(queue.name)
+        if isinstance(piece, Job):
+            self._names.will_change(piece.name, piece)
+            self.scheduler.stalled(piece)
+        lot.stall(queue, piece)
+
+    def _commit_offsets(self, lot: Lot, offsets: list[int]) -> None:
+        """Commit the deliveries whose offsets the caller has removed from `lot.offsets`."""
+        for queue in dict.fromkeys([self._commit_delivery(lot, offset) for offset in offsets]):
+            if not isinstance(queue, JobQueue):
+                self._deliver_messages(lot, queue)
 
     def _release_consumer(self, attachment: Attachment, request: RequestNumber, operation: ParkingRelease) -> Result:
         lot = self._names.find(operation.path, Lot)
@@ -321,8 +361,11 @@ class Parking:
         return _DONE
 
     def _commit_delivery(self, lot: Lot, offset: int) -> KeyQueue:
-        queue, piece = lot.deliveries.pop(offset)
+        queue, piece = lot.deliveries[offset]
         self._names.get_for_update(queue.name)
+        if isinstance(piece, Job):
+            self._names.will_change(piece.name, piece)
+        lot.pop_delivery(offset)
         self.tables.release_message(lot, piece)
         if isinstance(piece, Job):
             self.scheduler.committed(piece)

@@ -118,12 +118,12 @@ def info(lot: Lot | None, query: ParkingInfo, now_ms: int, awaited_by: Callable[
     )
     claim = claim_of(lot)
     owner = None if claim is None else claim.owner
-    return ParkingState(lot.number, lot.pieces, lot.bytes, len(lot.offsets), lot.end, len(lot.queues), keys, owner)
+    return ParkingState(lot.number, lot.pieces, lot.bytes, len(lot.offsets), lot.end, len(lot.queues), keys, owner, lot.stalled)
 
 
 def _describe_key(queue: KeyQueue, now_ms: int, reason: str, path: str) -> ParkedKey:
     oldest_ms = now_ms - queue.waiting[0].since_ms if queue.waiting else 0
-    return ParkedKey(queue.key, path, len(queue.waiting), len(queue.called), oldest_ms, reason)
+    return ParkedKey(queue.key, path, len(queue.waiting), len(queue.called), oldest_ms, reason, queue.stalled)
 
 
 def listing(lot: Lot | None, query: ParkedList, now_ms: int) -> ParkedListing:
@@ -149,7 +149,7 @@ def claim_of(lot: Lot) -> ConsumerClaim | None:
 
 def is_handed_out(lot: Lot, piece: Piece) -> bool:
     """Return whether a consumer has processed a piece, or may be doing that now."""
-    if piece.delivery is None:
+    if piece.delivery is None or piece.stalled:
         return False
     return piece.committed or claim_of(lot) is not None
 

@@ -175,6 +175,17 @@ class Scheduler(WithoutHolders):
         elif not job.progress.claims:
             self._start_grace(job)
 
+    def stalled(self, job: Job) -> None:
+        """The consumer cannot send the job for now.  Its turn is late at once, so other routes get the capacity."""
+        self._entry.effects.work += _work_of(job)
+        if not job.expired:
+            self._make_late(job)
+
+    def _make_late(self, job: Job) -> None:
+        self._set_late(job, is_late=True)
+        self._end_claims(job)
+        self._start_grace(job)
+
     def came_back(self, job: Job) -> None:
         """A worker has the job's turn, which therefore needs no claim any more."""
         if self._rooms.is_slow(job.route):
@@ -267,9 +278,7 @@ class Scheduler(WithoutHolders):
         elif job.progress.claims and self._can_be_delayed(job):
             self._delay(job)
         elif job.progress.claims:
-            self._set_late(job, is_late=True)
-            self._end_claims(job)
-            self._start_grace(job)
+            self._make_late(job)
         elif self._stays_late(job):
             self._start_grace(job)
         else:

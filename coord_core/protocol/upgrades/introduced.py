@@ -257,6 +257,7 @@ Retake owner permits lost own_lock checks_label
 HeldPermits path amount limit token
 Moment clock clock_us wall_us
 LockRelease served
+ParkingSettle path done stalled
 AcquireAll called in_order
 PendingCall id task_id route message lock marker lot label expires reports_end
 PutCall path outbox call projects delay_ms window max_wait_ms ticket is_retry

@@ -59,6 +59,7 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     park           To store a message in the cluster until it can have its needs, so that no worker waits (`waiting/parking.py`).
     turn           The cluster hands out a parked message, which goes through the broker and is admitted again.  It grants nothing.
     dispatcher     The thread of one worker that sends parked messages to the broker at their turn (`waiting/task_dispatcher.py`).
+    stalled        A task whose turn has come stays in the cluster, because its queue in the broker is down (`waiting/stalled.py`).
     spare          A call that was skipped because a task with its key already waits, and is parked behind that task.  It runs only
                    if that task is revoked, expires or fails before its start (`waiting/parking.py`).
     requeue        A worker sends a message *back* to the broker with a delay, for example in an outage.  That is no retry.

@@ -53,8 +53,8 @@ class Fleet:
     def _sessions(self):
         return {party.session for party in (self.lock.holder(), *self.lock.waiters()) if party}
 
-    def message(self, id):
-        place = {"exchange": "", "routing_key": self._queue, "content_type": "application/json"}
+    def message(self, id, queue=None):
+        place = {"exchange": "", "routing_key": queue or self._queue, "content_type": "application/json"}
         return msgspec.msgpack.encode([b"[[], {}, {}]", {"task": "t", "id": id, PARKED_HEADER: "n ok k"}, place])
 
     def park(self, id):
@@ -72,6 +72,7 @@ def fleet(app, broker_url, monkeypatch):
     for name in ("PAUSE_S", "PROBE_S", "TERM_S_MIN"):
         monkeypatch.setattr(task_dispatcher, name, 0.02)
     monkeypatch.setattr("coord_celery.watching.reports.queues.MEASURE_S", 0.05)
+    monkeypatch.setattr("coord_celery.waiting.stalled.RETRY_S_MAX", 0.02)
     with ExitStack() as stack:
         yield Fleet(app, broker_url, stack)
 
@@ -104,7 +105,6 @@ def test_healthy_worker_behind_broken_ones_sends_the_task(fleet, reading_user, t
 @pytest.mark.parametrize("workers", [1, 3])
 def test_lock_rests_while_the_broker_is_down_for_all(fleet, monkeypatch, caplog, workers):
     """The worker that gets the broker back is not the one that has kept the lock."""
-    monkeypatch.setattr(task_dispatcher, "REJECTED_S", 0)
     relays = [fleet.start() for _ in range(workers)]
     for relay in reversed(relays):
         relay.fault = "closed"
@@ -119,25 +119,27 @@ def test_lock_rests_while_the_broker_is_down_for_all(fleet, monkeypatch, caplog,
 
 
 @on_both_brokers
-def test_message_that_all_workers_may_not_send_is_refused_although_they_take_turns(fleet, reading_user, monkeypatch):
-    for _ in range(2):
-        fleet.start(user=reading_user)
-    fleet.park("a")
-    tokens = set()
-    until(lambda: (holder := fleet.lock.holder()) and (tokens.add(holder.token) or len(tokens) > 3), "they take turns")
-    assert not len(fleet.refused)
-    monkeypatch.setattr(task_dispatcher, "REJECTED_S", 0.5)
-    until(lambda: len(fleet.refused), "it is refused")
-
-
-def test_workers_that_all_fail_do_not_pass_the_lock_around_quickly(fleet, reading_user, monkeypatch):
-    monkeypatch.setattr(task_dispatcher, "TERM_S_MIN", 3600)
+def test_lock_rests_and_nothing_is_refused_if_no_worker_may_send_a_message(fleet, reading_user):
     first, _ = (fleet.start(user=reading_user) for _ in range(2))
     fleet.park("a")
     until(lambda: first.connections > 10, "the first one has the lock again")
     token = fleet.lock.holder().token
     until(lambda: first.connections > 25, "it tries again")
-    assert fleet.lock.holder().token == token
+    assert (fleet.lock.holder().token, len(fleet.refused)) == (token, 0)
+
+
+@pytest.mark.usefixtures("_no_meter")
+def test_dispatcher_gives_way_now_and_then_while_a_queue_is_down(fleet, redis_client, monkeypatch):
+    """Another worker may reach the queue."""
+    redis_client.set(fleet.app.conf.task_default_queue, "no list")
+    for _ in range(2):
+        fleet.start()
+    session = fleet.lock.holder().session
+    fleet.park("a")
+    monkeypatch.setattr(task_dispatcher, "GIVE_WAY_S", 0.5)
+    until(lambda: (holder := fleet.lock.holder()) and holder.session != session, "the other one tries")
+    redis_client.delete(fleet.app.conf.task_default_queue)
+    assert fleet.take() == "a"
 
 
 @on_both_brokers
@@ -160,6 +162,23 @@ def test_broken_standby_does_not_hold_on_to_tasks_that_were_set_aside(fleet, bro
         fleet.start("closed")
         fleet.start()
         assert fleet.take() == "a"
+
+
+@pytest.mark.usefixtures("_no_meter")
+def test_task_that_was_set_aside_waits_for_its_queue_and_holds_up_no_other(fleet, broker_url, redis_client, monkeypatch):
+    monkeypatch.setattr(task_dispatcher, "POLL_INTERVAL_S", 0.05)
+    away = uuid.uuid4().hex
+    redis_client.set(away, "no list")
+    with closing(Relay(broker_url)) as relay:
+        project = Project.of(Celery(fleet.app.main, broker=relay.url, set_as_current=False))
+    kept = KeptTasks.of_project(fleet.app, fleet.client, project)
+    kept.add(SimpleNamespace(key="k", id="a", message=fleet.message("a", away), expired=False))
+    kept.add(SimpleNamespace(key="l", id="b", message=fleet.message("b"), expired=False))
+    fleet.start()
+    fleet.park("c")
+    assert {fleet.take(), fleet.take()} == {"b", "c"}
+    redis_client.delete(away)
+    until(lambda: redis_client.llen(away) and not len(kept), "it is sent")
 
 
 @pytest.mark.parametrize("watch", [DeployWatch, LostTurns, QueueWatch])

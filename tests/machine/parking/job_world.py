@@ -22,7 +22,7 @@ from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted
 from coord_core.protocol.limiters import LimiterInfo
 from coord_core.protocol.locks import Granted, LockAcquire, LockRelease
 from coord_core.protocol.operations import AcquireFor, ReleaseFor
-from coord_core.protocol.parking import Park, ParkingClaim, ParkingCommit, ParkingFetch, Unpark
+from coord_core.protocol.parking import Delivery, Park, ParkingClaim, ParkingCommit, ParkingFetch, ParkingSettle, Unpark
 from coord_core.protocol.results import Failed
 from coord_core.protocol.semaphores import SemaphoreRelease
 from coord_core.protocol.unions import Call, Command, Operation
@@ -69,6 +69,8 @@ class Route:
     repeats: float = 0
     kills: float = 0
     old: float = 0
+    #: Until when the broker takes no turns for it.
+    down_until_ms: int = 0
     #: Each message is a task, and the key under which it has got a turn.
     messages: deque[tuple[Task, str]] = field(default_factory=deque)
     idle: list[Worker] = field(default_factory=list)
@@ -124,6 +126,10 @@ class World:
         self._paused_until_ms: dict[str, int] = {}
         self._pause_ends: list[tuple[str, int]] = []
         self._is_dispatching = False
+        #: The offsets of the deliveries that are stalled, in order.
+        self._stalled: dict[Route, list[int]] = {}
+        #: The offset from which the dispatcher reads.
+        self._next_offset = 0
         self.upgrade(version)
         self._dispatcher = self._open()
         self.call(self._dispatcher, ParkingClaim(LOT, OWNER))
@@ -158,7 +164,8 @@ class World:
                 check(self.machine)
         assert not isinstance(applied.result, Failed), (command, applied.result)
         self.work, self.work_max = self.work + applied.work, max(self.work_max, applied.work)
-        if not self._is_dispatching and LOT in self.machine.parking.lots and self.machine.parking.lots[LOT].offsets:
+        lot = self.machine.parking.lots.get(LOT)
+        if not self._is_dispatching and lot is not None and len(lot.offsets) > lot.stalled:
             self._is_dispatching = True
             self.after(1, self._dispatch)
         return applied
@@ -213,6 +220,9 @@ class World:
         while after:
             after = self.call(self._dispatcher, Recheck(LOT, after)).after
 
+    def take_down(self, route: Route, down_ms: int) -> None:
+        route.down_until_ms = max(route.down_until_ms, self.now_ms + down_ms)
+
     def hold(self, name: str, hold_ms: int) -> None:
         """Let a program take a lock if it is free."""
         program, need = self._open(), lock(name)
@@ -244,16 +254,39 @@ class World:
 
     def _dispatch(self) -> None:
         self._is_dispatching = False
-        _, stored = self.machine.parking.locate(ParkingFetch(LOT, 0, 100))
+        fetched, stored = self.machine.parking.locate(ParkingFetch(LOT, self._next_offset, 100))
+        self._next_offset = fetched.next
+        done, stalled = [], []
         for delivery, *_ in stored:
             task = self.tasks[delivery.id]
-            task.turns += not delivery.expired
-            if delivery.expired or self.random.random() < task.route.loses:
-                task.end = task.end or ("expired" if delivery.expired else "lost")
+            if task.route.down_until_ms > self.now_ms and task.route not in self._stalled:
+                self._stalled[task.route] = []
+                self.after(task.route.down_until_ms - self.now_ms, self._send_stalled, task.route)
+            if task.route in self._stalled:
+                self._stalled[task.route].append(delivery.offset)
+                stalled.append(delivery.offset)
             else:
-                self._publish(task, delivery.key)
-        if stored:
+                self._send_delivery(delivery)
+                done.append(delivery.offset)
+        if stored and self._stalled:
+            self.call(self._dispatcher, ParkingSettle(LOT, tuple(done), tuple(stalled)))
+        elif stored:
             self.call(self._dispatcher, ParkingCommit(LOT, stored[-1].delivery.offset + 1))
+
+    def _send_stalled(self, route: Route) -> None:
+        for offset in self._stalled.pop(route):
+            _, stored = self.machine.parking.locate(ParkingFetch(LOT, offset, 1))
+            if stored and stored[0].delivery.offset == offset:
+                self._send_delivery(stored[0].delivery)
+                self.call(self._dispatcher, ParkingSettle(LOT, (offset,)))
+
+    def _send_delivery(self, delivery: Delivery) -> None:
+        task = self.tasks[delivery.id]
+        task.turns += not delivery.expired
+        if delivery.expired or self.random.random() < task.route.loses:
+            task.end = task.end or ("expired" if delivery.expired else "lost")
+        else:
+            self._publish(task, delivery.key)
 
     def _publish(self, task: Task, turn: str) -> None:
         self.after(task.route.trip_ms, self._arrive, task, turn)

@@ -32,7 +32,7 @@ def draw_route(draw: Random, name: str, *, has_faults: bool) -> Route:
     return route
 
 
-def generated(seed: int, *, has_faults: bool, tasks: int = 120) -> World:
+def generated(seed: int, *, has_faults: bool, tasks: int = 120, outages: int = 0) -> World:
     """Return a world in which all tasks that can end have had the time for it."""
     draw = Random(seed)
     world = World(*(draw_limit(draw, name) for name in NAMES), seed=seed, is_checked=True)
@@ -54,6 +54,8 @@ def generated(seed: int, *, has_faults: bool, tasks: int = 120) -> World:
         world.after(draw.randrange(10_000), world.deploy, name, draw.choice((None, draw_limit(draw, name))))
     for _ in range(draw.randrange(5)):
         world.after(draw.randrange(20_000), world.hold, draw.choice(("lock 1", "lock 2")), draw.choice((10, 3_000)))
+    for _ in range(outages):
+        world.after(draw.randrange(span_ms), world.take_down, draw.choice(routes), draw.choice((50, 3_000, 200_000)))
     if not has_faults:
         world.watch_room()
     world.run(20_000)
@@ -80,6 +82,33 @@ def check_with_faults(seed: int) -> None:
     if all(task.route.workers for task in world.tasks.values()):
         world.run(2 * DAY_MS)
         assert {kind for kind, names in world.machine.names_by_kind().items() if names} == {"parking"}, "only the empty lot is left"
+
+
+@pytest.mark.quick(1, more=2)
+@pytest.mark.parametrize("seed", range(40))
+def test_all_tasks_end_although_their_queues_are_down_for_a_while(seed: int) -> None:
+    world = generated(seed, has_faults=True, outages=4)
+    assert not unfinished(world)
+
+
+@pytest.mark.parametrize("keys", [1, 2_000])
+@pytest.mark.parametrize("shared", [lock("shared"), limit("shared", 3), rate("shared", 20)], ids=["lock", "limit", "rate"])
+def test_queue_that_is_down_leaves_a_shared_limit_to_other_queues(shared: Need, keys: int) -> None:
+    world, away, healthy = World(shared, *(lock(f"key {number}") for number in range(keys))), Route("away"), Route("healthy")
+    world.pause("shared", 2_000)
+    stalled = [world.send(away, {f"key {number % keys}": 1, "shared": 1}) for number in range(max(keys, 20))]
+    world.run(1_900)
+    world.take_down(away, 100_000)
+    others = []
+    world.keep_sending(300, lambda: others.append(world.send(healthy, "shared")))
+    world.run(99_000)
+    assert max(task.waited_ms for task in others[:-1]) < 500
+    assert not any(task.end for task in stalled)
+
+    world.run(3_000)
+    started = [task for task in world.starts() if task.route is away]
+    assert len(started) >= 20
+    assert keys > 1 or started == stalled
 
 
 def longest_gap_under_endless_load(seed: int) -> int:

@@ -13,6 +13,7 @@ from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import Granted, LockAcquire, LockRelease
 from coord_core.protocol.operations import AcquireFor, ReleaseFor
 from coord_core.protocol.parking import (
+    Delivery,
     Park,
     Parked,
     ParkingClaim,
@@ -20,6 +21,7 @@ from coord_core.protocol.parking import (
     ParkingFetch,
     ParkingFetched,
     ParkingFull,
+    ParkingSettle,
     Unpark,
     Unparked,
 )
@@ -224,14 +226,20 @@ class ParkingWorker:
     def _on_fetched(self, outcome: Outcome) -> None:
         match outcome:
             case ParkingFetched(deliveries=deliveries) if deliveries:
+                stalled = self._choose_stalled(deliveries)
                 for delivery in deliveries:
                     self._checks.fetched(delivery)
-                    if delivery.expired:
+                    if delivery.offset in stalled:
+                        self._checks.count_event("stalled")
+                    elif delivery.expired:
                         self._checks.over.add(delivery.id)
                     else:
                         self._checks.broker.send(delivery.key, delivery.id)
                 # A forwarded task may have run and be parked again before the commit.
-                commit = ParkingCommit(self._lot, deliveries[-1].offset + 1)
+                commit: ParkingCommit | ParkingSettle = ParkingCommit(self._lot, deliveries[-1].offset + 1)
+                if stalled:
+                    done = tuple(delivery.offset for delivery in deliveries if delivery.offset not in stalled)
+                    commit = ParkingSettle(self._lot, done, stalled)
                 pause_us = FINAL_PAUSE_US if self._shared_records.is_finishing else self._habits.hold_us_max
                 self._process.later(self._rng.randint(MILLISECOND, pause_us), self._call, commit, self._on_committed)
                 return
@@ -241,12 +249,19 @@ class ParkingWorker:
                 raise Violation(f"{self._process.name}: a fetch came back as {outcome}")
         self._schedule_next_action()
 
+    def _choose_stalled(self, deliveries: tuple[Delivery, ...]) -> tuple[int, ...]:
+        """Now and then, the broker does not take the messages of one key.  The next fetch has them again."""
+        if self._shared_records.is_finishing or self._rng.random() > 0.2:
+            return ()
+        key = self._rng.choice(deliveries).key
+        return tuple(delivery.offset for delivery in deliveries if delivery.key == key)
+
     def _on_committed(self, outcome: Outcome) -> None:
         match outcome:
             case NotHolder() | OutcomeUnknown():
                 # Another process is the consumer now, or this one must subscribe again with its new session.
                 self._is_consumer = False
-            case Committed() | CoordError():
+            case Committed() | Done() | CoordError():
                 pass
             case _:
                 raise Violation(f"{self._process.name}: a commit came back as {outcome}")

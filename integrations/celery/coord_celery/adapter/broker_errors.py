@@ -50,6 +50,14 @@ def is_outage(error: Exception, connection: Any) -> bool:
     return isinstance(error, known) or (_aws(error, "ResponseMetadata", "HTTPStatusCode") or 0) >= 500
 
 
+def describe(error: Exception) -> str:
+    """Return an error for the log.  redis-py's `repr` omits the text, which may have a task's data; this adds only its code."""
+    code = str(error).partition(" ")[0]
+    if code.isalpha() and code.isupper() and code not in repr(error):
+        return f"{error!r} {code}"
+    return repr(error)
+
+
 def _is_about_queue(error: Exception) -> bool:
     return is_denied(error) or isinstance(error, NotFound) or not _NO_QUEUE.isdisjoint(_codes_of(error))
 

@@ -215,6 +215,11 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         """Return the arguments of `of_publish` that `with_headers` and `delayed` change."""
         return {"headers": self.headers, **{name: self.options.get(name) for name in ("exchange", "routing_key", "expiration")}}
 
+    @property
+    def destination(self) -> tuple[str, str]:
+        """Its exchange and its routing key, which decide about its queue."""
+        return str(self.options.get("exchange") or ""), str(self.options.get("routing_key") or "")
+
     def as_new_call(self, app: Celery, request: Any) -> TaskMessage:
         """Return a call with the same arguments and route, but a new task id.  It has no result, callbacks or expiry."""
         task_id = str(uuid.uuid4())
@@ -346,7 +351,8 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
             if options["user_id"] != own_user:
                 del options["user_id"]  # RabbitMQ lets nobody send messages in the name of another user
 
-        producer.publish(self.body, headers=dict(self.headers), confirm_timeout=CONFIRM_S, **options, **publish_options)
+        publish_options.setdefault("confirm_timeout", CONFIRM_S)
+        producer.publish(self.body, headers=dict(self.headers), **options, **publish_options)
 
 
 def _body_bytes(body: Any, encoding: str | None) -> bytes:

@@ -19,7 +19,7 @@ from coord_celery.brokers import connections
 from coord_celery.brokers.rabbitmq.adapter.confirms import without_confirmations
 from coord_celery.cluster.paths import is_lock_of
 from coord_celery.messages.task_message import TaskMessage, queue_of
-from coord_celery.waiting.parking import parking_path, turns_by_key
+from coord_celery.waiting.parking import keys_of, parking_path
 from coord_celery.watching.reports.queue_lengths import QueueLengths
 from coord_celery.watching.reports.queues import AppReport, QueueReport, declared_queues, report_path
 from coord_celery.worker.watch import Watch
@@ -97,7 +97,7 @@ class LostTurns(Watch):
         """Update `_sent` from the cluster, and return the messages that were sent at least `LOST_S` ago, by their keys."""
         sent_before = self._sent.copy()
         now_s = time.monotonic()
-        called_keys = {key for key, turns in turns_by_key(self._lot, page_size=_KEYS_MAX) if turns}
+        called_keys = {status.key for status in keys_of(self._lot, page_size=_KEYS_MAX) if status.called > status.stalled}
 
         # Forget the tasks that have started.  Keep a message that the dispatcher has recorded while the keys were read.
         for key in sent_before.keys() - called_keys:

@@ -54,7 +54,7 @@ from coord_celery.messages.headers import (
 )
 from coord_celery.messages.signing import Keyring
 from coord_celery.messages.task_message import LOCAL_OPTIONS, CeleryHeaders, TaskMessage
-from coord_core import ParkingLot, errors
+from coord_core import ParkedKeyStatus, ParkingLot, errors
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.jobs import CLAIM_MS_DEFAULT, Wait
 from coord_core.protocol.parking import GRACE_MS_DEFAULT, GRACE_MS_MAX
@@ -196,15 +196,14 @@ def parked_id_of(request: Any, message_id: str | None = None) -> str:
     return parked_id(str(request.id), request.retries, request.replaced_task_nesting, first_message_id)
 
 
-def turns_by_key(lot: ParkingLot, *, page_size: int) -> Iterator[tuple[str, int]]:
-    """Yield each key of the lot, and how many of its tasks have their turn but have not started.  Raises `CoordError`."""
+def keys_of(lot: ParkingLot, *, page_size: int) -> Iterator[ParkedKeyStatus]:
+    """Yield the status of each key of the lot.  Raises `CoordError`."""
     after = ""
     while True:
         page = lot.info(page_size, after)
         if page is None or not page.keys:
             return
-        for status in page.keys:
-            yield status.key, status.called
+        yield from page.keys
         after = page.keys[-1].key
 
 

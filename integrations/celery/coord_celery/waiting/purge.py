@@ -19,7 +19,7 @@ from coord_celery.definition.limit import root_of
 from coord_celery.messages.headers import COMPRESSION_HEADER, PROJECT_HEADER, own_headers
 from coord_celery.messages.signing import Keyring
 from coord_celery.messages.task_message import TaskMessage, queue_of
-from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path, turns_by_key
+from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, keys_of, location_of, parking_path
 from coord_core import Client, errors
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.parking import PIECES_NAMED_MAX, Delivery
@@ -169,8 +169,9 @@ class Backlog:
 
         count = 0
         is_exact = self._selection.queues is None and not self.of_other_projects
-        for key, all_turns in turns_by_key(lot, page_size=PIECES_NAMED_MAX):
-            turns = all_turns - unselected_turns[key]
+        for status in keys_of(lot, page_size=PIECES_NAMED_MAX):
+            key = status.key
+            turns = status.called - unselected_turns[key]
             if turns <= 0 or not self._may_be_selected(key):
                 continue
             count += turns

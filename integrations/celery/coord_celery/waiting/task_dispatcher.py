@@ -2,7 +2,8 @@
 
 Every worker has one.  A lock ensures that one of them works; the others stand by.  It sends a task first and commits it to the
 cluster afterwards. If it dies in between, the next dispatcher sends the task again, and the second copy is dropped when it is about
-to run (`messages/copies.py`).  If a task must not run, or the broker does not accept it, the dispatcher refuses it (`refused.py`).
+to run (`messages/copies.py`).  If a task must not run, or can never be sent, the dispatcher refuses it (`refused.py`).  If its
+queue is down, the dispatcher goes on with the tasks of other queues, and tries it again later (`stalled.py`).
 
 A dispatcher that cannot do its work gives way if another one stands by, and otherwise tries again (ADR 101).  It stands by again
 when it can connect to the broker.  So while the broker is down for all, the lock stays with the last one that has got it.
@@ -17,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 
 from celery import Celery
@@ -33,10 +34,12 @@ from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
 from coord_celery.waiting.sender import BrokerDown, QueueDown, Sender
+from coord_celery.waiting.stalled import StalledTasks
 from coord_celery.watching.reports.queues import QueueWatch
 from coord_celery.worker.deploys import DeployWatch
 from coord_celery.worker.session import WorkerSession
-from coord_core import Client, DistributedLock, Piece, Subscription, errors
+from coord_core import Client, DistributedLock, Piece, errors
+from coord_core.client.deliveries import Deliveries
 
 logger = logging.getLogger("coord.celery")
 
@@ -55,11 +58,8 @@ POLL_INTERVAL_S = 60.0
 #: Pause after an error of the cluster or the broker, in seconds.
 PAUSE_S = 1.0
 
-#: How long a working broker may reject a message before its task is refused, in seconds.
-REJECTED_S = 120.0
-
 #: A dispatcher that fails gives way at once, but only once in this many seconds, because all others may fail, too.  This is longer
-#: than it takes to find a lost turn, and shorter than `REJECTED_S`.
+#: than it takes to find a lost turn.
 GIVE_WAY_S = 90.0
 
 #: A dispatcher that cannot send a task does not wait for `GIVE_WAY_S`.  It gives way after this many seconds with the lock.
@@ -76,18 +76,16 @@ class _StoppedError(Exception):
     """The dispatcher stops before the broker has accepted a task.  The task stays in the cluster."""
 
 
-class _SendError(Exception):
-    """The broker has not accepted a task.  A later attempt may succeed, or that of another worker."""
-
-
 @dataclass(slots=True)
 class _Term:
     """The time in which one dispatcher has the lock."""
 
     lock: DistributedLock
-    parked_messages: Subscription[Piece]
+    deliveries: Deliveries
+    stalled: StalledTasks
+    turns: LostTurns
     started_s: float = field(default_factory=time.monotonic)
-    #: Held while a task is sent.  If another thread closed `parked_messages` then, the next dispatcher would send the task again.
+    #: Held while a task is sent.  If another thread closed `deliveries` then, the next dispatcher would send the task again.
     sending: threading.Lock = field(default_factory=threading.Lock)
     is_over: bool = False
 
@@ -102,9 +100,6 @@ class TaskDispatcher:
         #: When this dispatcher has last given way, and whether it has yet to stand by again.
         self._gave_way_s = -math.inf
         self._has_given_way = False
-        #: The task that a working broker rejects, and since when.  This outlasts a term, because dispatchers take turns with it.
-        self._rejected: Piece | None = None
-        self._rejected_since_s = 0.0
         #: Other projects without a worker, and when that was noticed.
         self._absent: dict[Project, float] = {}
         self._stopping = threading.Event()
@@ -148,8 +143,9 @@ class TaskDispatcher:
                 break
         # No `with lock`: closing the client would then keep the lock for a blocked dispatcher (`GreenletWatch`).
         try:
-            with client.parking(parking_path(self._app)).consume() as parked_messages:
-                self._dispatch(client, _Term(lock, parked_messages))
+            deliveries = Deliveries(client, parking_path(self._app))
+            with deliveries:
+                self._dispatch(client, _Term(lock, deliveries, StalledTasks(self._app, deliveries), LostTurns(self._app, client)))
         finally:
             with suppress(errors.CoordError):  # a lost lock must not hide the dispatcher's own error
                 lock.release()
@@ -160,7 +156,6 @@ class TaskDispatcher:
         The wait also ends if no other worker has the lock, because one dispatcher has to report that the broker is down.
         """
         while lock.locked() and not self._is_ready():
-            self._rejected = None
             if self._stopping.wait(PROBE_S):
                 raise _StoppedError
 
@@ -175,41 +170,82 @@ class TaskDispatcher:
 
     def _dispatch(self, client: Client, term: _Term) -> None:
         """Send the tasks that the cluster hands out, until the session or the worker ends, or another worker takes over."""
-        refused = RefusedTasks(self._app, client)
-        turns = LostTurns(self._app, client)
+        queues = QueueWatch(self._app, client, down_queues=term.stalled.queue_names)
         with ExitStack() as watches:
-            for watch in (turns, DeployWatch(self._app.main, client), QueueWatch(self._app, client)):
+            for watch in (term.turns, DeployWatch(self._app.main, client), queues):
                 watches.enter_context(watch.running(self._log, on_failure=partial(self._on_watch_failure, term)))
 
-            has_sent_kept = self._send_kept_tasks(client, term)
-            if refused_count := len(refused):
+            kept_due_s = self._send_kept_tasks(client, term)
+            if refused_count := len(RefusedTasks(self._app, client)):
                 self._log.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", refused_count)
 
-            for parked in term.parked_messages:
+            while True:
+                parked = term.deliveries.wait_message(_seconds_until(min(kept_due_s, term.stalled.due_at_s())))
                 with term.sending:
                     if term.is_over:
                         return
-                    if not has_sent_kept:
-                        has_sent_kept = self._send_kept_tasks(client, term)
-                    try:
-                        self._dispatch_task(client, term, parked, turns)
-                    except TaskRefused as error:
-                        refused.add(parked, str(error))
-                    term.parked_messages.worked_off()
+                    if time.monotonic() >= kept_due_s:
+                        kept_due_s = self._send_kept_tasks(client, term)
+                    if parked is not None:
+                        self._dispatch_task(client, term, parked, is_stalled=False)
+                        term.deliveries.worked_off()
+                    if time.monotonic() >= term.stalled.due_at_s():
+                        self._retry_stalled(client, term)
 
-    def _dispatch_task(self, client: Client, term: _Term, parked: Piece, turns: LostTurns) -> None:
-        """Send a task, or leave it to its own project.  Raises `TaskRefused` and `_StoppedError`."""
-        message = self._retry(partial(self._verify_and_decode, parked), term)
-        owner = Project.parse(message.headers.get(PROJECT_HEADER))
-        if not self._app.coord_link.settings.project.is_other(owner):
-            self._retry(partial(self._send, parked, message), term)
-            turns.record_sent(parked.key, message)
+    def _dispatch_task(self, client: Client, term: _Term, parked: Piece, *, is_stalled: bool) -> None:
+        """Send, stall or refuse a task, or leave it to its own project.
+
+        Raises `_StoppedError`, and `QueueDown` if the task is stalled already.
+        """
+        try:
+            message = self._retry(partial(self._verify_and_decode, parked), term)
+            owner = Project.parse(message.headers.get(PROJECT_HEADER))
+            if self._app.coord_link.settings.project.is_other(owner):
+                self._leave_to(owner, client, term, parked)
+            elif is_stalled:
+                # Its turn claims nothing any more, and at the front of a list in Redis, each task would overtake the one before.
+                self._send(term, parked, message, goes_first=False)
+                term.turns.record_sent(parked.key, message)
+            else:
+                self._send_or_stall(term, parked, message)
+        except TaskRefused as error:
+            RefusedTasks(self._app, client).add(parked, str(error))
+
+    def _send_or_stall(self, term: _Term, parked: Piece, message: TaskMessage) -> None:
+        if term.stalled.has_queue_of(message):
+            term.stalled.add(parked, message)
             return
+        try:
+            # The task's turn keeps its locks and permits idle for up to `CLAIM_S`.  An expired task has no turn.
+            self._send(term, parked, message, goes_first=not parked.expired)
+        except QueueDown as error:
+            term.stalled.add(parked, message, error)
+        else:
+            term.turns.record_sent(parked.key, message)
 
+    def _retry_stalled(self, client: Client, term: _Term) -> None:
+        if not term.lock.is_held_locally():
+            raise _StoppedError
+        try:
+            term.stalled.retry(partial(self._dispatch_task, client, term, is_stalled=True))
+        except QueueDown as error:
+            # Another worker may have the permission, or be connected to a node of the broker that reaches the queue.
+            since_s = self._gave_way_s if error.is_denied else term.started_s
+            if time.monotonic() >= since_s + GIVE_WAY_S:
+                self._give_way(term)
+            if term.is_over:
+                raise _StoppedError from error
+
+    def _leave_to(self, owner: Project, client: Client, term: _Term, parked: Piece) -> None:
+        """Raise `_StoppedError` if a worker of the task's project can take over, and otherwise put the task aside for one."""
         if self._has_successor(owner, term.lock):
             raise _StoppedError
         KeptTasks.of_project(self._app, client, owner).add(parked)
         client.parking(parking_path(self._app)).unpark(parked.key, parked.id)
+
+    def _send(self, term: _Term | None, parked: Piece, message: TaskMessage, *, goes_first: bool) -> None:
+        """Send a task, and try again while the broker is down.  Raises `TaskRefused`, `QueueDown` and `_StoppedError`."""
+        self._retry(partial(self._sender.send, message.with_turn(expired=parked.expired), goes_first=goes_first), term)
 
     def _retry[T](self, attempt: Callable[[], T], term: _Term | None) -> T:
         """Repeat an attempt until it succeeds.  Raises `_StoppedError` to leave the task to another worker.
@@ -221,8 +257,12 @@ class TaskDispatcher:
                 return attempt()
             except KeysUnusable as error:
                 self._log.error("waiting tasks cannot be checked, trying again: %s", error)
-            except _SendError as error:
-                self._log.warning("task %s has waited and cannot be sent to the broker, trying again: %r", error, error.__cause__)
+            except BrokerDown as error:
+                self._log.warning("tasks that have waited cannot be sent to the broker, trying again: %s", error)
+            except QueueDown as error:
+                if term is None or term.deliveries.can_stall:
+                    raise
+                self._log.warning("all waiting tasks wait for one queue, because the nodes of coord are too old: %s", error)
             if term is None:
                 break
 
@@ -243,7 +283,7 @@ class TaskDispatcher:
             self._give_way(term)
         if term.is_over:
             with term.sending:
-                term.parked_messages.close()
+                term.deliveries.close()
 
     def _give_way(self, term: _Term) -> None:
         """End the term if another worker stands by."""
@@ -275,41 +315,34 @@ class TaskDispatcher:
         self._absent.pop(owner, None)
         return True
 
-    def _send_kept_tasks(self, client: Client, term: _Term | None) -> bool:
-        """Send the tasks that have waited for a worker of this project.  Return False if another process reads them now."""
+    def _send_kept_tasks(self, client: Client, term: _Term | None) -> float:
+        """Send the tasks that have waited for a worker of this project.  Return when to try again; infinity if none is left."""
         tasks = KeptTasks.of_project(self._app, client, self._app.coord_link.settings.project)
+        down = set()
         try:
             for parked in tasks:
                 try:
                     message = self._retry(partial(self._verify_and_decode, parked), term)
-                    self._retry(partial(self._send, parked, message), term)
+                    if message.destination in down:
+                        continue
+                    self._send(term, parked, message, goes_first=not parked.expired)
                 except TaskRefused as error:
                     RefusedTasks(self._app, client).add(parked, str(error))
+                except QueueDown as error:
+                    self._log.warning("task %s has waited and cannot be sent to its queue, trying again: %s", parked.id, error)
+                    down.add(message.destination)
+                    continue
                 tasks.remove(parked)
-        except errors.Busy:
-            return False
-        return True
+        except errors.Busy:  # another process reads them
+            return time.monotonic() + PAUSE_S
+        return time.monotonic() + POLL_INTERVAL_S if down else math.inf
 
-    def _send(self, parked: Piece, message: TaskMessage) -> None:
-        """Try to send one task.  Raises `TaskRefused` and `_SendError`."""
-        try:
-            # The task's turn keeps its locks and permits idle for up to `CLAIM_S`.  An expired task has no turn.
-            self._sender.send(message.with_turn(expired=parked.expired), goes_first=not parked.expired)
-        except BrokerDown as error:
-            self._rejected = None
-            raise _SendError(parked.id) from error
-        except QueueDown as error:
-            if self._is_rejected_too_long(parked):
-                raise TaskRefused(f"the broker does not take it: {error}") from error
-            raise _SendError(parked.id) from error
-        self._rejected = None
 
-    def _is_rejected_too_long(self, parked: Piece) -> bool:
-        parked = replace(parked, waited=0)  # the only field that differs each time that it is handed out
-        if parked != self._rejected:
-            self._rejected = parked
-            self._rejected_since_s = time.monotonic()
-        return time.monotonic() >= self._rejected_since_s + REJECTED_S
+def _seconds_until(at_s: float) -> float | None:
+    """Return the timeout for a wait until this time; None for infinity."""
+    if at_s == math.inf:
+        return None
+    return max(0.0, at_s - time.monotonic())
 
 
 def _has_standby(project: Project, lock: DistributedLock) -> bool:

@@ -45,7 +45,7 @@ class DeployWatch(Watch):
                 return
             after = ""
             while after := self._jobs.recheck(self._lot.path, after):
-                while (status := self._lot.info(0)) is not None and status.uncommitted >= UNSENT_MAX:
+                while (status := self._lot.info(0)) is not None and status.uncommitted - status.stalled >= UNSENT_MAX:
                     if self._stopping.wait(_UNSENT_POLL_S):
                         return
             self._stored.set(digest)

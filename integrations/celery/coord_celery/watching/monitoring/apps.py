@@ -146,6 +146,14 @@ def check_broker(app: App, namespace: str) -> Iterator[Problem]:
         yield Problem("error", Kind.BROKER, statement, to_do, namespace, about="workers")
         return
 
+    for queue in app.report.down_queues if app.report else ():
+        statement = f"The broker of {app.name} does not take the waiting tasks of the queue {queue}"
+        to_do = (
+            "The queue is missing, full or without its nodes, or the workers may not write to it. A worker's log has the error. "
+            "The tasks run when the queue is back"
+        )
+        yield Problem("error", Kind.BROKER, statement, to_do, namespace, about="workers", subject=queue)
+
     for worker in app.disconnected:
         statement = f"The worker {worker.name} has had no connection to the broker for {ago(worker.activity_since)}"
         yield Problem("warning", Kind.BROKER, statement, "Its log has the error", namespace, about="workers")

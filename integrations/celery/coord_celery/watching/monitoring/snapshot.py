@@ -81,6 +81,8 @@ class Gate:
     unnamed: int = 0
     #: The number of waiting tasks that may run now, and have not started yet.
     called: int = 0
+    #: Whether a task cannot be sent although its turn has come, because its queue in the broker is down.
+    has_stalled: bool = False
     #: Whether the tasks' app has a running worker that sends waiting tasks to the broker when the lock is free.
     has_dispatcher: bool = True
     #: Why its queues wait: `ParkedKeyStatus.reason`.
@@ -125,11 +127,18 @@ class Gate:
             return "paused: its limit is 0"
         if self.closed_until is not None:
             return f"closed for {show_duration(self.closed_until - time.time())} more"
+        if self.is_down:
+            return "its queue in the broker is down"
         if self.is_slow:
             return "its queue in the broker is slow"
         if self.is_rate:
             return "the rate limit is reached"
         return ""
+
+    @property
+    def is_down(self) -> bool:
+        """Whether it has free capacity, but the broker does not take the tasks whose turn has come."""
+        return self.has_stalled and self.reasons.isdisjoint(("full", "rate"))
 
     @property
     def is_slow(self) -> bool:
@@ -382,6 +391,9 @@ async def _read_queue(
     if not has_dispatcher:
         gate.has_dispatcher = False
         gate.unnamed += queue.called
+    elif queue.stalled:
+        gate.has_stalled = True
+        gate.unnamed += queue.stalled
     if queue.waiting:
         gate.waits_since = min(gate.waits_since or math.inf, time.time() - queue.oldest)
 

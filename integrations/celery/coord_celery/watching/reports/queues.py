@@ -101,6 +101,8 @@ class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
     is_cut: bool = False
     limits: tuple[LimitReport, ...] = ()
     server: ServerReport = ServerReport()
+    #: The queues for which the broker does not take the dispatcher's tasks; at most `QUEUES_MAX`.
+    down_queues: tuple[str, ...] = ()
 
     def last_empty(self, queue: QueueReport) -> float:
         """Return when one of the queues was last known to be empty."""
@@ -135,7 +137,7 @@ class QueueMeter:
         known = {}
         if former is not None:
             known = {queue.name: replace(queue, empty_at=former.last_empty(queue)) for queue in former.queues}
-            report = replace(report, server=former.server, since=former.since)
+            report = replace(report, server=former.server, since=former.since, down_queues=former.down_queues)
 
         consumed = _consumed_queues(workers)
         names = list(dict.fromkeys([*sorted(consumed), *known, *self._declared()]))
@@ -377,17 +379,19 @@ class BrokerUnavailable(Exception):
 
 
 class QueueWatch(Watch):
-    """Stores the app's report."""
+    """Stores the app's report.  `down_queues` returns `AppReport.down_queues`."""
 
-    def __init__(self, app: Celery, client: Client) -> None:
+    def __init__(self, app: Celery, client: Client, *, down_queues: Callable[[], list[str]] = list) -> None:
         super().__init__(thread_name="coord-queues", job="measure the queues", interval_s=MEASURE_S)
         self._app = app
         self._client = client
         self._meter = QueueMeter(app)
+        self._down_queues = down_queues
 
     def check(self) -> None:
         """Measure the queues, and store the report if it has changed.  Raises `BrokerUnavailable` and the errors of the cluster."""
         former, report = _measure(self._meter, self._app, self._client)
+        report = replace(report, down_queues=tuple(self._down_queues()[:QUEUES_MAX]))
         if self._stopping.is_set():  # the next dispatcher may have stored a newer one
             return
         if not _is_up_to_date(former, report):

@@ -112,6 +112,9 @@ def _explain_wait(gate: Gate, namespace: Namespace, *, declared_limit: int) -> _
     if gate.closed_until is not None:
         advice = "This is its cooldown, or its holder has died. It opens by itself"
         return _Explanation(f"The lock of {name} is {gate.obstacle}", advice, ends_by_itself=True)
+    if gate.is_down:
+        advice = "Their queue in the broker is down. They run when it is back"
+        return _Explanation(f"The tasks whose turn has come at {name} cannot be sent", advice)
     if gate.is_slow:
         advice = "Their queue in the broker has a backlog, or no worker consumes it. Start more workers for that queue"
         return _Explanation(f"The tasks whose turn has come at {name} are slow to reach a worker", advice)
