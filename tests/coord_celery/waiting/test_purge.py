@@ -14,8 +14,10 @@ from coord_celery.waiting.refused import KeptTasks
 
 from coord_core import errors
 from coord_core.client.jobs import Jobs
+from coord_core.client.pending import PendingCalls
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
+from tests.coord_celery.queued import dispatch, lock_of, parked, pending_of, run, run_all, run_next, send_pending, take, take_all
+from tests.support.waiting import until
 
 ONE_PURGED = (0, "purged 1 waiting call\n")
 
@@ -167,24 +169,82 @@ def test_turn_that_a_killed_dispatcher_has_sent_does_not_run(app, client, mail, 
 def test_key_is_free_for_the_next_call_and_the_lock_stays(app, declare, ran, options):
     sync = declare(**options)
     first = sync.delay(1, "first")
+    send_pending(app)
     with lock_of(sync, 1):
         run_next(sync)
         assert purge(app) == ONE_PURGED
         assert lock_of(sync, 1).holder() is not None
     assert sync.delay(1, "next").id != first.id
-    run_next(sync)
+    run_all(sync)
     assert (ran, first.state) == (["next"], "REVOKED")
 
 
-@pytest.mark.parametrize("options", [{"on_duplicate": "replace"}, {"debounce": 600}], ids=str)
-def test_newer_call_keeps_its_reservation_and_its_result(app, declare, options):
-    sync = declare(**options)
+@pytest.mark.parametrize("options", [{"on_duplicate": "replace"}, {"debounce": 0.001}], ids=str)
+def test_call_after_the_count_stays_pending_and_gets_its_result(app, declare, options):
+    sync, newer = declare(**options), []
+    sync.delay(1, "older")
+    send_pending(app)
     with lock_of(sync, 1):
-        park(sync, 1, "older")
-        newer = sync.delay(1, "newer")
+        run_next(sync)
+        assert ONE_PURGED[1] in purge_after(app, lambda: newer.append(sync.delay(1, "newer")))[1]
+    assert not newer[0].ready()
+    run_all(sync)
+    assert newer[0].result == "newer"
+
+
+@pytest.mark.parametrize("settings", [{}, {"task_protocol": 1}, {"coord_signing_key": "k" * 32}], ids=str)
+def test_selected_pending_calls_end_without_a_worker(app, declare, settings):
+    app.conf.update(settings)
+    sync = declare(debounce=600)
+    results = [sync.delay(1), sync.delay(1), sync.apply_async((2,), queue="other")]
+    assert purge(app, "sync", "-Q", app.conf.task_default_queue) == ONE_PURGED
+    assert ([result.state for result in results], pending_of(app)) == (["REVOKED", "REVOKED", "PENDING"], ["delayed"])
+
+
+def test_replaced_call_is_purged_before_the_newest_and_never_moves_up(app, declare, ran, monkeypatch):
+    sync, delete = declare(on_duplicate="replace"), PendingCalls.delete
+    results = [sync.apply_async((1, "older"), countdown=0.001), sync.apply_async((1, "newest"), countdown=600)]
+    monkeypatch.setattr(PendingCalls, "delete", lambda *call: (delete(*call), run_all(sync))[0])
+    assert purge(app) == (0, "purged 2 waiting calls\n")
+    assert (ran, [result.state for result in results]) == ([], ["REVOKED"] * 2)
+
+
+@pytest.mark.parametrize("copies", [0, 1])
+def test_pending_call_that_is_in_the_broker_does_not_run(app, declare, ran, monkeypatch, copies):
+    sync = declare(debounce=0.001)
+    result = sync.delay(1)
+    send_pending(app)
+    if copies:
+        monkeypatch.setattr("coord_celery.pending.dispatcher.LOST_S", -1)
+        until(lambda: send_pending(app) or app.connection().SimpleQueue(app.conf.task_default_queue).qsize() > 1, "it is resent")
+    assert purge(app) == ONE_PURGED
+    assert run_all(sync) > copies
+    assert (ran, result.state) == ([], "REVOKED")
+
+
+def test_duplicate_of_a_lost_task_is_purged_silently_and_swallows_no_call(app, declare, ran):
+    sync = declare()
+    first = sync.delay(1, "lost")
+    sync.delay(1, "duplicate")
+    take_all(sync)
+    assert (invoke(app, "purge")[0], pending_of(app)) == (1, ["duplicate"])
+    assert (purge(app), pending_of(app), first.state) == ((0, "purged 0 waiting calls\n"), [], "PENDING")
+    sync.delay(1, "next")
+    run_all(sync)
+    assert ran == ["next"]
+
+
+def test_pending_call_without_a_valid_signature_stays(app, declare):
+    declare(debounce=600).delay(1)
+    app.conf.coord_signing_key = "k" * 32
+    code, output = purge(app)
+    assert (code, "1 waiting call cannot be purged" in output, pending_of(app)) == (1, True, ["delayed"])
+
+
+def test_cluster_without_pending_calls_is_purged(app, mail):
+    park(mail)
+    with mock.patch.object(PendingCalls, "_ask", side_effect=errors.UnsupportedVersion("it needs version 7")):
         assert purge(app) == ONE_PURGED
-    assert not newer.ready()
-    assert newer.id in invoke(app, "tasks", "--state", "queued")[1]
 
 
 def test_spare_goes_with_its_task(app, declare):

@@ -7,7 +7,7 @@ from coord_celery import singleton_workflow
 
 from coord_core.config import StorageConfig
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.queued import lock_of, run_next
+from tests.coord_celery.queued import lock_of, pending_of, run_all, run_next, send_pending
 from tests.server.conftest import nodes
 from tests.support.small_disk import MIB, SmallDisk
 from tests.support.waiting import until
@@ -30,7 +30,8 @@ async def purge(nodes, tmp_path, app):
     def purge():
         disk.fill(20 * MIB)
         until(refuses, what="refusals")
-        assert invoke(app, "purge", "-f") == (0, "purged 1 waiting call\n")
+        code, output = invoke(app, "purge", "-f")
+        assert (code, output.splitlines()[0]) == (0, "purged 1 waiting call")
         disk.clear()
         until(lambda: not refuses(), what="room")
 
@@ -43,12 +44,22 @@ async def test_key_is_free_for_the_next_call(purge, declare, ran, options):
     def check():
         sync = declare(**options)
         first = sync.delay(1, "first")
+        send_pending(sync.app)
         with lock_of(sync, 1):
             run_next(sync)
             purge()
         sync.delay(1, "next")
-        run_next(sync)
+        run_all(sync)
         assert (ran, first.state) == (["next"], "REVOKED")
+
+    await asyncio.to_thread(check)
+
+
+async def test_pending_call_is_purged(purge, app, declare):
+    def check():
+        result = declare(debounce=600).delay(1)
+        purge()
+        assert (result.state, pending_of(app)) == ("REVOKED", [])
 
     await asyncio.to_thread(check)
 

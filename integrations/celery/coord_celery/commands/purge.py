@@ -1,4 +1,4 @@
-"""`celery coord purge`: deletes waiting calls.  `waiting/purge.py` finds them, and `purged_calls.py` deletes and ends them.
+"""`celery coord purge`: deletes waiting calls.  `backlog.py` finds them, and `purged_calls.py` deletes and ends them.
 
 Rule: if a call is deleted and cannot be ended, the command prints its id and fails.
 """
@@ -14,12 +14,12 @@ from itertools import takewhile
 import click
 from celery import Celery
 
-from coord_celery.cluster.paths import is_spare
+from coord_celery.commands.backlog import Backlog, Selection, WaitingCall, limits_by_task
 from coord_celery.commands.pause import find_limit
 from coord_celery.commands.purged_calls import Purger
 from coord_celery.commands.table import table
 from coord_celery.definition.limit import root_of
-from coord_celery.waiting.purge import Backlog, Selection, WaitingCall, limits_by_task
+from coord_celery.reservations.reservation import abandon_reservation
 from coord_celery.watching.reports.queues import declared_queues
 from coord_core.protocol.parking import PIECES_PURGED_MAX
 from coord_core.text import escaped, plural
@@ -36,8 +36,8 @@ _AGAIN = "run the command again for the remaining calls"
 def purge(ctx: click.Context, task: str | None, limit: str | None, queues: tuple[str, ...], force: bool) -> None:
     """Delete the calls that wait in the cluster: all of the app, or those of TASK.
 
-    They end as REVOKED.  This needs no worker, and cannot be undone.  Running tasks go on.  Messages in the broker stay: `celery
-    purge` deletes those.
+    These include debounced and replaceable calls.  They end as REVOKED.  This needs no worker, and cannot be undone.  Running tasks
+    go on.  Messages in the broker stay: `celery purge` deletes those.
 
     \b
     Example:
@@ -49,10 +49,13 @@ def purge(ctx: click.Context, task: str | None, limit: str | None, queues: tuple
     backlog.read()
     _check_names("task", selection.tasks, known={*app.tasks, *backlog.tasks})
     _check_names("queue", selection.queues, known={*declared_queues(app), *backlog.queues})
-    if backlog.calls:
+    if backlog.calls or backlog.with_duplicates:
         if not force:
             _confirm(backlog.calls)
-        _delete(app, backlog.calls)
+        # The pending call ends with its reservation.  If that stayed, publishers would rely on the pending call for a while.
+        for reservation in backlog.with_duplicates:
+            abandon_reservation(app.coord_link.client(), reservation, message_id=None)
+        delete(app, backlog.calls)
     elif not backlog.refused:
         click.echo("nothing to do: no such call waits")
     _report_remaining(backlog)
@@ -89,13 +92,17 @@ def _check_names(kind: str, names: frozenset[str] | None, *, known: set[str]) ->
 
 
 def _confirm(calls: Sequence[WaitingCall]) -> None:
-    counts = Counter(call.task for call in calls if not is_spare(call.parked.id))
+    counts = Counter(call.task for call in calls if not call.is_spare)
+    if not counts:
+        click.confirm("No call waits. Delete the copies that would be sent if the messages of queued tasks are lost?", abort=True)
+        return
     for line in table(("task", "waiting"), ([name, f"{count:,}"] for name, count in counts.most_common())):
         click.echo(line)
     click.confirm(f"Delete {_waiting_calls(counts.total())}? This cannot be undone", abort=True)
 
 
-def _delete(app: Celery, calls: Sequence[WaitingCall]) -> None:
+def delete(app: Celery, calls: Sequence[WaitingCall]) -> None:
+    """Delete and end these calls, and print the outcome.  Raises `ClickException`."""
     purger, done = Purger(app), 0
     try:
         with _deferred_signals() as received:
@@ -139,6 +146,8 @@ def _report_deleted(purger: Purger) -> None:
     click.echo(f"purged {_waiting_calls(purger.deleted)}")
     if purger.missed:
         click.echo(f"{plural(purger.missed, 'call')} stopped waiting in the meantime, and may have run")
+    if purger.unstopped:
+        click.echo(f"{plural(purger.unstopped, 'purged call')} may be in the broker, and can still run: the cluster has no room")
     if purger.recording_error is not None:
         click.echo(escaped(f"the console may not show the calls as revoked: {purger.recording_error}"), err=True)
     if purger.unfinished:

@@ -13,10 +13,10 @@ from celery.events import Event as new_event
 from celery.exceptions import TaskRevokedError
 
 from coord_celery.adapter.app import sends_events
-from coord_celery.cluster.paths import is_spare
+from coord_celery.commands.backlog import Holders, WaitingCall, request_of
 from coord_celery.events.records import TaskDelivery, encode, identify, in_batches
 from coord_celery.events.settings import EventsSettings
-from coord_celery.messages.copies import SENT_AGAIN_S, run_record_path
+from coord_celery.messages.copies import SENT_AGAIN_S, message_id_to_run, run_record_path
 from coord_celery.messages.headers import HELD_HEADER, Reservation, Ticket, may_share_id, message_id_of, random_id
 from coord_celery.messages.stamps import STEP_STAMP, WorkflowExecution, stamp_in
 from coord_celery.pending.stored import pending_calls
@@ -26,7 +26,6 @@ from coord_celery.reservations.reservation import abandon_reservation
 from coord_celery.running.results import is_readable
 from coord_celery.running.unstarted import delete_pending
 from coord_celery.waiting.parking import WAITING
-from coord_celery.waiting.purge import Holders, WaitingCall, request_of
 from coord_celery.watching.observer import Observer
 from coord_celery.watching.reports.activity import Activity
 from coord_celery.watching.reports.outcomes import Batch
@@ -34,6 +33,8 @@ from coord_celery.workflows import calls as workflow_calls
 from coord_celery.workflows import failures, pending
 from coord_core import Client, errors
 from coord_core.client.jobs import Jobs
+from coord_core.protocol.parking import Delivery
+from coord_core.protocol.pending import ListedCall
 
 #: The text of the calls' `TaskRevokedError`, and the name that their events have in place of a worker's.
 REASON, HOSTNAME = "purged", "celery coord purge"
@@ -56,18 +57,22 @@ class Purger:
         #: How many calls were deleted, and how many had stopped waiting before.
         self.deleted = 0
         self.missed = 0
+        #: How many pending calls were sent, and could not be marked so that workers drop them.
+        self.unstopped = 0
         #: The calls that are deleted, or may be, and have not ended.
         self.unfinished: list[WaitingCall] = []
         #: Why events or outcomes are missing.  That does not stop the purge.
         self.recording_error: errors.CoordError | None = None
 
     def purge(self, calls: Sequence[WaitingCall]) -> int:
-        """Purge the first calls, which are in one lot; return their number.  Raises the errors of the cluster and the backend."""
+        """Purge the first calls, which have one `lot`; return their number.  Raises the errors of cluster and backend."""
         for call in {call.task: call for call in calls}.values():
             self._state_of(call)  # delete nothing while a result backend is down
+        if calls[0].lot is None:
+            return self._purge_pending(calls)
         self.unfinished = list(calls)
         try:
-            removed = Jobs(self._client).purge(calls[0].lot, [call.parked for call in calls])
+            removed = Jobs(self._client).purge(calls[0].path, [call.stored for call in calls if isinstance(call.stored, Delivery)])
         except (errors.RetryableError, errors.RequestError) as error:
             if not isinstance(error, errors.OutcomeUnknown):
                 self.unfinished = []
@@ -78,8 +83,35 @@ class Purger:
         self._end_deleted()
         return len(removed)
 
+    def _purge_pending(self, calls: Sequence[WaitingCall]) -> int:
+        for call in calls:
+            self.unfinished.append(call)
+            try:
+                is_removed = pending_calls(self._client).delete(call.path, call.stored.id)
+            except (errors.RetryableError, errors.RequestError) as error:
+                if not isinstance(error, errors.OutcomeUnknown):
+                    self.unfinished.pop()
+                raise
+            self._count(call, is_removed=is_removed)
+            if is_removed:
+                self._stop_message(call)
+            else:
+                self.unfinished.pop()
+        self._end_deleted()
+        return len(calls)
+
+    def _stop_message(self, call: WaitingCall) -> None:
+        """Let workers drop the message of a pending call like a copy.  A dispatcher may have sent it until it was deleted."""
+        assert isinstance(call.stored, ListedCall)
+        try:
+            if (task := self._app.tasks.get(call.task)) and (message_id := message_id_to_run(task, self._client, call.stored.id)):
+                self._client.value(run_record_path(task, message_id)).set(b"", ttl=SENT_AGAIN_S)
+        except errors.DiskFull, errors.LimitExceeded:
+            if call.stored.state == "sent":
+                self.unstopped += 1
+
     def _count(self, call: WaitingCall, *, is_removed: bool) -> None:
-        if is_spare(call.parked.id):  # its own call has ended as skipped
+        if call.is_spare:  # its own call has ended as skipped
             return
         if is_removed:
             self.deleted += 1
@@ -90,7 +122,8 @@ class Purger:
         deleted = [(call, request_of(self._app, call)) for call in self.unfinished]
         # Free the keys first, so that a call that is made after a result is no duplicate.
         for call, request in deleted:
-            self._free_key(call, request)
+            if call.lot is not None:
+                self._free_key(call, request)
         holders = Holders(self._client)
         revoked, faults = list[Context](), list[Exception]()
         for call, request in deleted:
@@ -124,7 +157,7 @@ class Purger:
 
     def _end(self, call: WaitingCall, request: Context, holders: Holders) -> bool:
         """Return False if the call has no result of its own: it is a spare, or another message has its task id."""
-        if is_spare(call.parked.id) or self._has_later_message(request):
+        if call.is_spare or self._has_later_message(request):
             return False
         if holders.is_running(call) and not _follows_own_run(request):
             return False

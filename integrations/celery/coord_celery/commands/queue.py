@@ -1,4 +1,4 @@
-"""`celery coord queue`: shows which keys are reserved for queued tasks, and frees them."""
+"""`celery coord queue`: shows the reserved keys and the pending calls of queued tasks, and frees the keys."""
 
 import json
 import time
@@ -8,6 +8,8 @@ import click
 from celery import Celery
 
 from coord_celery.cluster.paths import reservation_path, reservations_prefix
+from coord_celery.commands.backlog import Backlog, Selection
+from coord_celery.commands.purge import delete
 from coord_celery.commands.table import table
 from coord_celery.commands.tasks import ask
 from coord_celery.watching.monitoring.snapshot import Reserved, clear_reservation, reserved_keys
@@ -22,21 +24,27 @@ _key = click.argument("key", required=False)
 
 
 def keys_of(app: Celery, task_name: str | None = None, key: str | None = None, max_keys: int | None = None) -> list[Reserved]:
-    """Return the reserved keys of the app's project, or those of one task, by task and key.  Raises the errors of `Client`."""
-    prefix = reservations_prefix(task_name) if task_name is None or key is None else reservation_path(task_name, key)
+    """Return the reserved keys and pending calls of the app's project, or of one task, by task and key.  Raises `CoordError`."""
+    prefix = _prefix_of(task_name, key)
     project = app.coord_link.settings.project
 
     async def read(client: AsyncClient) -> list[Reserved]:
         found = list[Reserved]()
         async with aclosing(reserved_keys(client, prefix)) as keys:
             async for each in keys:
-                if each.resource.part == "queued" and not project.is_other(each.queued.project):
+                if each.resource.part != "windows" and not project.is_other(each.queued.project):
                     found.append(each)
                 if len(found) == max_keys:
                     break
-        return found
+        return sorted(found, key=lambda each: each.path)
 
     return ask(app, read)
+
+
+def _prefix_of(task_name: str | None, key: str | None) -> str:
+    if task_name is None or key is None:
+        return reservations_prefix(task_name)
+    return reservation_path(task_name, key).removesuffix("queued")
 
 
 def _clear_reservation(app: Celery, reserved: Reserved) -> bool:
@@ -48,7 +56,7 @@ def queue() -> None:
     """Show the singleton tasks that are queued, and forget those that are lost.
 
     While a task is queued, further calls with its key are not sent.  If its message is lost, for example because the queue was
-    purged, the first call five minutes after its ETA sends it again.  `queue clear` frees its key at once.
+    purged, a later call has it sent again within about a minute.  `queue clear` frees its key at once.
     """
 
 
@@ -70,6 +78,14 @@ def ls(ctx: click.Context, task: str | None, key: str | None, as_json: bool, lim
 
 @queue.command()
 @_task
+@click.pass_context
+def pending(ctx: click.Context, task: str | None) -> None:
+    """Print how many debounced and replaceable calls the cluster keeps, in all or of TASK.  Only a worker sends them."""
+    click.echo(sum(each.is_kept for each in keys_of(ctx.obj.app, task)))
+
+
+@queue.command()
+@_task
 @_key
 @click.option("--all", "is_all", is_flag=True, help="The keys of all tasks.")
 @click.pass_context
@@ -77,7 +93,8 @@ def clear(ctx: click.Context, task: str | None, key: str | None, is_all: bool) -
     """Free the keys of TASK, or one KEY, so that the next call is sent.
 
     Use it if the messages are lost.  Locks of running tasks are not affected.  If a message is not lost after all, its task still
-    runs, but not at the same time as another one with its key.
+    runs, but not at the same time as another one with its key.  But debounced and replaceable calls that the cluster keeps are
+    deleted, and end as REVOKED.
 
     \b
     Example:
@@ -85,7 +102,16 @@ def clear(ctx: click.Context, task: str | None, key: str | None, is_all: bool) -
     """
     if (task is None) != is_all:
         raise click.UsageError("give a task, or --all")
-    number = sum(_clear_reservation(ctx.obj.app, each) for each in keys_of(ctx.obj.app, task, key))
+    app = ctx.obj.app
+    found = keys_of(app, task, key)
+    freed = {each.path for each in found if each.call is not None}
+    if freed:
+        backlog = Backlog(app, Selection())
+        backlog.read_pending(_prefix_of(task, key).removesuffix("/"))
+        if backlog.calls:
+            delete(app, backlog.calls)
+    freed |= {each.path for each in found if _clear_reservation(app, each)}
+    number = len(freed)
     nothing = "nothing to do: no such task is queued" + ("; `queue ls` shows how to write a key" if key else "")
     click.echo(f"freed {plural(number, 'key')}" if number else nothing)
 
@@ -101,4 +127,4 @@ def _format_json(found: Reserved) -> str:
     queued = found.queued
     times = {"since": queued.since or None, "due": queued.due or None, "until": queued.until or None}
     call = {"task": found.resource.task, "key": found.resource.key or "*"}
-    return json.dumps({**call, "id": queued.task_id, "project": str(queued.project), **times})
+    return json.dumps({**call, "id": queued.task_id, "state": found.state, "project": str(queued.project), **times})

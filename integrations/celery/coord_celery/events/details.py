@@ -42,8 +42,6 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     redelivered: bool = False
     #: Celery's own `rate_limit` for the task in this worker.
     rate_limit: str = ""
-    #: The task's `debounce`, if it has no `max_wait`.
-    endless_debounce: float = 0
     #: The routing key, which as a rule is the name of the queue; and the bytes of the message's body.
     queue: str = ""
     size: int = 0

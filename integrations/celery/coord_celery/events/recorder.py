@@ -289,7 +289,6 @@ def _details_at_arrival(request: Any) -> Details:
         locks=options is not None and ((options.rules.locks and not options.rules.is_over_at_start) or bool(options.limits)),
         redelivered=is_redelivered(request),
         rate_limit="" if task.app.conf.worker_disable_rate_limits else str(task.rate_limit or ""),
-        endless_debounce=0 if getattr(options, "max_wait", None) else getattr(options, "debounce", None) or 0,
         queue=str((request.delivery_info or {}).get("routing_key") or ""),
         size=len(request.body) if isinstance(request.body, str | bytes | memoryview) else 0,
         key=key,

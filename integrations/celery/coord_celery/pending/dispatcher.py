@@ -20,6 +20,7 @@ from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 
+from coord_celery.cluster import revoked
 from coord_celery.cluster.paths import outbox_lock_path
 from coord_celery.config.project import Project
 from coord_celery.messages.headers import MESSAGE_ID_HEADER, OUTBOX_HEADER, Ticket, resent_id
@@ -34,7 +35,7 @@ from coord_celery.waiting.refused import RefusedTasks
 from coord_celery.waiting.sender import BrokerDown, QueueDown, Sender
 from coord_celery.waiting.task_dispatcher import STOP_S
 from coord_core import Client, errors
-from coord_core.protocol.pending import EXPIRED, REPLACED, OutboxState, RouteState, TakenCall
+from coord_core.protocol.pending import EXPIRED, REPLACED, REVOKED, OutboxState, RouteState, TakenCall
 
 logger = logging.getLogger("coord.celery")
 
@@ -225,6 +226,8 @@ class Outbox:
         ticket = Ticket.from_headers(message.headers)
         if call.end == EXPIRED:
             message = duplicate.as_own_call(message)
+        if call.end == REVOKED:  # the console keeps no record, and that of `revoke` may have expired
+            revoked.record(self._client, [str(message.headers.get("id") or message.options.get("correlation_id"))], terminate=False)
         is_skipped = call.end == REPLACED and ticket is not None and not ticket.has_window
         if not (is_skipped and self._store_none(route, message)):
             self._sender.send(message.with_headers({OUTBOX_HEADER: stored.ENDED}), goes_first=False)

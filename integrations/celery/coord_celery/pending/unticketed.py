@@ -80,7 +80,7 @@ class UnticketedCall:
         return task_id if has_started else None
 
     def _successor_in_reservation(self, fields: dict[str, Any], version: int, message_id: str) -> str | None:
-        if not fields or fields.get("number") == message_id or 0 < fields.get("turn", 0) <= self.version:
+        if "task_id" not in fields or fields.get("number") == message_id or 0 < fields.get("turn", 0) <= self.version:
             return None
         if any(fields.get(doubt) for doubt in ("instead_of", "abandoned", "expires", "retry")):
             return None

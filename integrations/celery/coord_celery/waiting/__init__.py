@@ -8,5 +8,4 @@
     stalled.py          the messages whose queue is down
     lost_turns.py       lets the next task go on if such a message is lost
     refused.py          the messages that the dispatcher does not send
-    purge.py            finds the waiting calls that a purge deletes
 """

@@ -66,10 +66,12 @@ class Stage:
     def park(self, *ids, path=LOCK):
         self.client._client.gather(lambda each: [each.parking(LOT).park(path, id, b"", lock=path) for id in ids])
 
-    def reserve(self, task_id, key="7", ago=0, project="", **kind):
+    def reserve(self, task_id, key="7", ago=0, project="", is_replaceable=False, **kind):
+        """`is_replaceable`: as release 0.9 has reserved the key for such a call."""
         then = time.time() - ago
         queued = QueuedTask(task_id, Project.parse(project), then, then, then + 999, **kind)
-        self.client.value(reservation_path("shop.sync", key)).set(queued.encode())
+        fields = json.loads(queued.encode()) | ({"replaceable": True} if is_replaceable else {})
+        self.client.value(reservation_path("shop.sync", key)).set(json.dumps(fields).encode())
 
     def revoke(self, task_id):
         revoked.record(self.client, [task_id], terminate=False)

@@ -5,6 +5,7 @@ Kubernetes, Prometheus uses the label `namespace` itself.
 """
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -13,6 +14,7 @@ from coord_celery.watching.monitoring.apps import App
 from coord_celery.watching.monitoring.limits import LimitState
 from coord_celery.watching.monitoring.monitor import Overview
 from coord_celery.watching.monitoring.namespace import Namespace
+from coord_celery.watching.monitoring.task_info import State
 from coord_celery.watching.reports.outcomes import Outcome, Runs, text_of
 
 #: Maximum number of kinds of tasks, of periodic entries and of limits that have series, in each namespace.  Those in trouble
@@ -28,7 +30,7 @@ _GAUGES = {
     "queue_workers": ("Workers that consume the queue.  Missing if that is not known.", "app", "queue"),
     "queue_messages": ("Messages that no worker has taken.  Missing if that is not known.", "app", "queue"),
     "queue_stalled_seconds": ("For how long the queue has had messages without getting shorter.", "app", "queue"),
-    "waiting_tasks": ("Tasks that wait in the cluster for a limit, or for the lock of a kind of task.", "limit"),
+    "waiting_tasks": ("Tasks that wait in the cluster: for a limit or a lock, or as pending calls of a kind of task.", "limit"),
     "oldest_wait_seconds": ("For how long the oldest of these tasks has waited.", "limit"),
     "limit_taken": ("How much of the limit is taken; with keys, of the fullest one.", "limit"),
     "limit_size": ("How much of the limit can be taken at a time.", "limit"),
@@ -85,7 +87,8 @@ def _samples(namespace: Namespace) -> Iterator[_Sample]:
     for app in namespace.apps:
         yield from _app_samples(app)
     for limit in namespace.limits[:NAMES_MAX]:
-        yield from _limit_samples(limit, now)
+        yield from _limit_samples(limit)
+    yield from _waiting_samples(namespace, now)
     for name, runs in _kinds(namespace):
         if runs.success:
             yield "last_success_timestamp_seconds", runs.success.at, name
@@ -109,11 +112,26 @@ def _app_samples(app: App) -> Iterator[_Sample]:
             yield "queue_workers", workers, app.name, queue.name
 
 
-def _limit_samples(limit: LimitState, now: float) -> Iterator[_Sample]:
+def _waiting_samples(namespace: Namespace, now: float) -> Iterator[_Sample]:
+    """A pending call counts under the name of its task, unless it waits for a lock or a limit."""
+    counts = Counter({limit.info.name: limit.waiting for limit in namespace.limits})
+    waits_since = {limit.info.name: limit.waits_since or now for limit in namespace.limits}
+    for task in namespace.tasks:
+        reserved = namespace.snapshot.reserved.get(task.id)
+        if reserved is None or not reserved.is_kept or task.state is not State.QUEUED:
+            continue
+        name = text_of(reserved.resource.task)
+        counts[name] += 1
+        if reserved.state == "due":
+            waits_since[name] = min(waits_since.get(name, now), reserved.queued.due)
+
+    for name, count in counts.most_common(NAMES_MAX):
+        yield "waiting_tasks", count, name
+        yield "oldest_wait_seconds", max(0.0, now - waits_since.get(name, now)), name
+
+
+def _limit_samples(limit: LimitState) -> Iterator[_Sample]:
     name = limit.info.name
-    waits_since = limit.waits_since or now
-    yield "waiting_tasks", limit.waiting, name
-    yield "oldest_wait_seconds", max(0.0, now - waits_since), name
     yield "limit_paused", bool(limit.paused), name
     if limit.size is not None and limit.info.path:
         yield "limit_taken", limit.taken, name

@@ -23,12 +23,13 @@ from coord_celery.watching.monitoring.limits import LimitState
 from coord_celery.watching.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import Kind, Problem, without_repeated_advice
-from coord_celery.watching.monitoring.projects import find_projects
+from coord_celery.watching.monitoring.projects import Projects, find_projects
 from coord_celery.watching.monitoring.snapshot import Worker
 from coord_celery.watching.monitoring.states import RECENT_S
 from coord_celery.watching.monitoring.statistics import Spread, Summary, grouped, over_time
-from coord_celery.watching.monitoring.task_info import SCHEDULED, State, TaskInfo
+from coord_celery.watching.monitoring.task_info import PENDING, SCHEDULED, State, TaskInfo
 from coord_celery.watching.monitoring.timeline import timeline_of
+from coord_core import AsyncClient
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S
 from coord_core.console.curves import Curve, curve_of
 from coord_core.console.rendering import count
@@ -40,8 +41,6 @@ from coord_core.text import parse_duration, show_duration
 _TASK_ROWS = 100
 _ENTRY_ROWS = 200
 _ROWS = 20
-#: The key under which the console caches the result of `find_projects`.
-PROJECTS = "celery projects"
 #: Number of points in a chart.
 _CHART_POINTS = 48
 #: How long a page waits for the history while the console reads many events, in seconds.
@@ -89,7 +88,7 @@ class TaskPages:
 
     async def overview(self, visit: Visit, *, topic: str = "", first_s: float = FIRST_FETCH_TIMEOUT_S) -> Overview:
         """Return the overview of all tasks.  `topic`: an additional topic with events, which no worker has announced."""
-        projects = await visit.ask(PROJECTS, find_projects, fresh_s=3.0, usable_s=10.0, first_s=first_s)
+        projects = await ask_projects(visit, usable_s=10.0, first_s=first_s)
         if topic:
             projects = replace(projects, topics=(*projects.topics, topic))
         return await visit.ask(
@@ -225,6 +224,15 @@ class TaskPages:
         return Page("celery/beat", {"it": shared_context(overview) | context})
 
 
+async def ask_projects(visit: Visit, **times: Any) -> Projects:
+    """Return the namespaces that the visitor can see.  `times`: further arguments of `Visit.ask`."""
+
+    async def find(client: AsyncClient) -> Projects:
+        return await find_projects(client, (await visit.health()).rights.namespaces)
+
+    return await visit.ask("celery projects", find, fresh_s=3.0, **times)
+
+
 def _find_task(overview: Overview, task_id: str, project: str) -> TaskInfo | None:
     """Look a task up in the namespace `project`, or in all namespaces if that is empty."""
     projects = [project] if project else [namespace.path for namespace in overview.namespaces]
@@ -253,8 +261,9 @@ def _lock_of(task: TaskInfo, namespace: Namespace) -> str:
     if task.state is State.RUNNING:
         holds_key = task.path.endswith("/lock") and paths.resource_at(task.path) is not None
         return task.path if holds_key else ""
-    if task.has_key:
-        return namespace.snapshot.reserved[task.id].lock_path
+    reserved = namespace.snapshot.reserved.get(task.id)
+    if reserved is not None and task.state in PENDING and reserved.resource.part != "windows":
+        return reserved.lock_path
     return ""
 
 

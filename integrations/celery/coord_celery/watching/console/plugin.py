@@ -10,13 +10,13 @@ from prometheus_client.core import Metric
 from coord_celery.cluster import paths
 from coord_celery.definition.hashed_keys import SECRET_NAMES
 from coord_celery.watching.console.metrics import metrics_of
-from coord_celery.watching.console.pages import PROJECTS, TaskPages, link_to, shared_context
+from coord_celery.watching.console.pages import TaskPages, ask_projects, link_to, shared_context
 from coord_celery.watching.console.repairs import Repairs, button_for
 from coord_celery.watching.monitoring.checks.waits import gate_text
 from coord_celery.watching.monitoring.monitor import Overview, matching
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import Kind, Repair, without_repeated_advice
-from coord_celery.watching.monitoring.projects import find_projects, read_hidden_names
+from coord_celery.watching.monitoring.projects import read_hidden_names
 from coord_celery.watching.monitoring.snapshot import Reserved, reserved_keys
 from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
 from coord_core import AsyncClient, errors
@@ -76,7 +76,7 @@ class CeleryPlugin(Plugin):
 
     async def frame(self, visit: Visit) -> Frame:
         async def read(client: AsyncClient) -> Frame:
-            projects = await visit.ask(PROJECTS, find_projects, fresh_s=3.0)
+            projects = await ask_projects(visit)
             if not projects.is_used:
                 return Frame(hidden=SECRET_NAMES)
             hidden = await read_hidden_names(client, projects.namespaces)
@@ -168,7 +168,7 @@ class CeleryPlugin(Plugin):
             button = button_for(visit, Repair("free", path, holder.owner.label))
             return LockNotes(links, sections, [button], instead_of_break="free the key")
         for reserved in queued:
-            if reserved.resource.part == "queued":
+            if reserved.resource.part != "windows":
                 button = button_for(visit, Repair("free", path, reserved.queued.task_id))
                 return LockNotes(links, sections, [button])
         return LockNotes(links, sections)

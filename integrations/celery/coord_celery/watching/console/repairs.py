@@ -168,8 +168,8 @@ async def _free_key(visit: Visit) -> Proposal:
     holder = await client.lock(path).holder()
     if holder is not None and holder.owner.label != task_id:
         holder = None
-    keys = reserved_keys(client, f"{path.removesuffix('lock')}queued")
-    reservations = [reserved async for reserved in keys if reserved.queued.task_id == task_id]
+    keys = reserved_keys(client, path.removesuffix("lock"))
+    reservations = [each async for each in keys if each.queued.task_id == task_id and each.resource.part != "windows"]
     if holder is None and not reservations:
         raise errors.NotFound(f"The task {task_id} does not have this key any more")
 
@@ -189,6 +189,12 @@ async def _free_key(visit: Visit) -> Proposal:
             f"The task {task_id} is queued, so further calls with its key are not sent. Afterwards they are.",
             "Do this if its message is lost. If it is not, the task still runs, but never beside another one with its key.",
         )
+        if reservations[0].call is not None:
+            consequences = (
+                f"The cluster deletes the pending call of the task {task_id}, and the call that it has replaced.",
+                "A call that the cluster keeps does not run, and a worker marks it as revoked. One that its caller has sent to "
+                "the broker still runs, unless its message is lost.",
+            )
         command = command_line("celery coord queue clear", resource.task, resource.key or "*")
         command_note = APP_NOTE
         button = "Free the key"

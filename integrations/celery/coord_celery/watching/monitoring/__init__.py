@@ -1,7 +1,7 @@
 """Reads what the plugin stores, for display: the console and `celery coord` both use it (ADR 87).  It needs no Celery app.
 
     projects.py     finds the namespaces that Celery apps use
-    snapshot.py     what the cluster has now: workers and their reports, holders of locks, parked tasks and reserved keys
+    snapshot.py     what the cluster has now: workers and their reports, holders of locks, parked tasks, queued tasks
     apps.py         the workers, broker and queues of each app, and their problems
     schedules.py    periodic tasks, and the beats that publish them
     periodic.py     whether each periodic task has succeeded since it was due

@@ -148,7 +148,6 @@ class Delivery(msgspec.Struct, gc=False):
     locks: bool = False
     redelivered: bool = False
     rate_limit: str = ""
-    endless_debounce: float = 0
     process: int = 0
     #: The details of the event that has ended the delivery.
     details: Details = _NO_DETAILS
@@ -328,6 +327,8 @@ class History(TopicIndex):
             delivery.process = event.coord.process
         else:
             _apply_end(delivery, event)
+            if _is_replaced(delivery, record):
+                delivery.end = "task-succeeded"
             if _is_duplicate(delivery):
                 self._count_duplicate(record, delivery)
 
@@ -438,7 +439,6 @@ def _apply_received(record: TaskRecord, delivery: Delivery, event: Event, when: 
     delivery.locks = details.locks
     delivery.redelivered = details.redelivered
     delivery.rate_limit = details.rate_limit[:_TEXT_MAX]
-    delivery.endless_debounce = details.endless_debounce
     delivery.sent = details.sent if 0 < details.sent < SECONDS_MAX else 0
 
     called_at = details.sent if 0 < details.sent < when else when
@@ -452,6 +452,13 @@ def _apply_end(delivery: Delivery, event: Event) -> None:
     delivery.flag = bool(event.requeue or event.expired)
     if event.runtime is not None and 0 <= event.runtime < _YEAR_S:
         delivery.runtime = event.runtime
+
+
+def _is_replaced(delivery: Delivery, record: TaskRecord) -> bool:
+    """Whether the message was dropped because a call with another id does its work.  A dispatcher stores its result."""
+    if delivery.end != IGNORED or delivery.details.waits_for:
+        return False
+    return _is_duplicate(delivery) and delivery.details.other != record.id
 
 
 def _is_duplicate(delivery: Delivery) -> bool:

@@ -229,7 +229,10 @@ class Monitor:
         return Overview([namespace for namespace in namespaces if not namespace.is_empty], is_cut)
 
     async def _read_namespace(self, client: AsyncClient, path: str, projects: Projects, timeout: float | None) -> Namespace:
-        snapshot, schedules = await asyncio.gather(take_snapshot(client, path), read_schedules(client, f"{path}/celery/beat/"))
+        is_readable = f"{path}/celery/".startswith(projects.readable)
+        snapshot, schedules = await asyncio.gather(
+            take_snapshot(client, path, is_readable=is_readable), read_schedules(client, f"{path}/celery/beat/")
+        )
         for schedule_path in projects.schedules:
             if _namespace_of(schedule_path, projects) == path:
                 candidates = await read_schedules(client, schedule_path)

@@ -130,6 +130,7 @@ def entry_states(schedule: Schedule, snapshot: Snapshot) -> list[EntryState]:
     worker_ids = {worker.info.id for worker in snapshot.workers if worker.info}
     recorded_since = snapshot.recorded_since
     backlog_since = _backlog_since(snapshot)
+    locked_tasks = {reserved.resource.task for reserved in snapshot.reserved.values() if reserved.state == "locked"}
 
     states = []
     for entry in schedule.entries:
@@ -140,7 +141,8 @@ def entry_states(schedule: Schedule, snapshot: Snapshot) -> list[EntryState]:
 
         since = max(recorded_since, snapshot.outcomes_since.get(shard_path(key), 0))
         is_worker_gone = _is_worker_gone(runs.other, worker_ids, schedule, snapshot)
-        states.append(judge(entry, runs, since, is_worker_gone=is_worker_gone, backlog_since=backlog_since))
+        is_locked = runs.task in locked_tasks
+        states.append(judge(entry, runs, since, is_worker_gone=is_worker_gone, backlog_since=backlog_since, is_locked=is_locked))
     return states
 
 
@@ -168,13 +170,20 @@ def _backlog_since(snapshot: Snapshot) -> float:
 
 
 def judge(
-    entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bool = False, backlog_since: float = math.inf
+    entry: Entry,
+    runs: Runs,
+    recorded_since: float,
+    *,
+    is_worker_gone: bool = False,
+    backlog_since: float = math.inf,
+    is_locked: bool = False,
 ) -> EntryState:
     """Decide whether an entry is missed, and why.
 
     `recorded_since`: from when on a success would be known.
     `is_worker_gone`: whether the started run has lost its worker or, if it is a workflow, its lock.
     `backlog_since`: from when on a message may still wait for a worker.
+    `is_locked`: whether a pending call of its task waits for its lock, which no worker can report.
     """
     if entry.inactive:
         return EntryState(entry, runs)
@@ -202,7 +211,7 @@ def judge(
         cause, allowed_s = _cause_of_other(other, usual_s, is_worker_gone=is_worker_gone)
     else:
         run = None
-        cause, allowed_s = _cause_without_run(entry, usual_s, delay_s)
+        cause, allowed_s = _cause_without_run(entry, usual_s, delay_s, is_locked=is_locked)
 
     is_late = not allowed_s or time.time() - due >= allowed_s
     state = replace(state, cause=cause, run=run, is_missed=is_late or failure is not None)
@@ -254,7 +263,7 @@ def _cause_of_other(run: Run, usual_s: float, *, is_worker_gone: bool) -> tuple[
     return _OUTCOME_TEXTS.get(run.outcome, "it has not ended"), usual_s
 
 
-def _cause_without_run(entry: Entry, usual_s: float, delay_s: float) -> tuple[str, float]:
+def _cause_without_run(entry: Entry, usual_s: float, delay_s: float, *, is_locked: bool) -> tuple[str, float]:
     """As `_cause_of_other`, if no worker has reported a run."""
     if entry.skipped is not None:
         return _SKIPPED, 0.0
@@ -262,6 +271,8 @@ def _cause_without_run(entry: Entry, usual_s: float, delay_s: float) -> tuple[st
         return _DUPLICATE, usual_s
     if entry.unsent:
         return _UNSENDABLE, 0.0
+    if is_locked:
+        return _OUTCOME_TEXTS[Outcome.WAITING], usual_s
     return _NOT_STARTED, LATE_S + delay_s  # some brokers keep a message until its ETA
 
 

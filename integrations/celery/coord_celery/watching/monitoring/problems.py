@@ -24,6 +24,7 @@ _ORDER = (Kind.UNKNOWN, *Kind)
 _CHECKS = (
     calls.check_unsent_calls,
     calls.check_lost_calls,
+    calls.check_stuck_routes,
     repeats.check_repeats,
     failures.check_failures,
     failures.check_retries,

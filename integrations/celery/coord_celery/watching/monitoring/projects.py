@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from urllib.parse import unquote
 
 from coord_celery.cluster.paths import HIDDEN_ROOT
+from coord_celery.watching.monitoring.snapshot import pending_page
 from coord_core import AsyncClient
 from coord_core.protocol.locks import BY_NAME, ListCursor, ListedLock
 
@@ -39,10 +40,15 @@ class Projects:
     is_cut: bool = False
     #: Whether any app uses the cluster.
     is_used: bool = False
+    #: The paths below which the client may read, each with a slash at its end.
+    readable: tuple[str, ...] = ("/",)
 
 
-async def find_projects(client: AsyncClient) -> Projects:
-    """Return the namespaces that have a worker, a waiting or queued task, a schedule or events."""
+async def find_projects(client: AsyncClient, token_namespaces: Sequence[str] = ()) -> Projects:
+    """Return the namespaces that have a worker, a waiting or queued task, a schedule or events.
+
+    `token_namespaces`: those for which the client's access token is valid; (): all.
+    """
     lots_and_groups, values, topics = await asyncio.gather(
         client.list_locks("/", limit=_LISTED_MAX, kinds=("parking", "group")),
         _sample_values(client),
@@ -51,6 +57,9 @@ async def find_projects(client: AsyncClient) -> Projects:
     all_topics = frozenset(topic.path for topic in topics)
     paths = [row.path.removeprefix(client.namespace) for row in (*lots_and_groups.rows, *values)]
     paths.extend(all_topics)
+    readable = _readable_prefixes(client.namespace, token_namespaces)
+    for prefix in readable:
+        paths += await _sample_pending_calls(client, prefix)
 
     used_namespaces = _namespaces_in(paths)
     all_namespaces = sorted({"", *used_namespaces})
@@ -64,7 +73,27 @@ async def find_projects(client: AsyncClient) -> Projects:
         all_topics=all_topics,
         is_cut=len(all_namespaces) > NAMESPACES_MAX,
         is_used=bool(used_namespaces or schedules),
+        readable=readable,
     )
+
+
+def _readable_prefixes(own_namespace: str, token_namespaces: Sequence[str]) -> tuple[str, ...]:
+    prefixes = tuple(f"{namespace}/" for namespace in token_namespaces)
+    if not prefixes or f"{own_namespace}/".startswith(prefixes):
+        return ("/",)
+    return tuple(prefix.removeprefix(own_namespace) for prefix in prefixes if prefix.startswith(f"{own_namespace}/"))
+
+
+async def _sample_pending_calls(client: AsyncClient, prefix: str) -> list[str]:
+    paths: list[str] = []
+    after = ""
+    for _ in range(_PAGES_MAX):
+        page = await pending_page(client, prefix, after)
+        paths += [key.path for key in page.keys]
+        if not page.has_more:
+            break
+        after = _skip_namespace(ListCursor(BY_NAME, paths[-1])).after
+    return paths
 
 
 def _namespaces_in(paths: Sequence[str]) -> set[str]:

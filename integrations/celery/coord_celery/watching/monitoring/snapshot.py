@@ -1,5 +1,5 @@
-"""What the cluster has for the Celery apps of one namespace: workers and their reports, holders of locks, parked tasks and
-reserved keys.
+"""What the cluster has for the Celery apps of one namespace: workers and their reports, holders of locks, parked tasks,
+reserved keys and pending calls.
 
 The parts are read one after the other.  So a task that moves meanwhile can be in two of them, or in none.
 """
@@ -8,8 +8,9 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncGenerator, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
+from typing import Any, Literal
 from urllib.parse import unquote
 
 import msgspec
@@ -18,6 +19,7 @@ from coord_celery.cluster import paths, revoked
 from coord_celery.cluster.paths import TaskResource
 from coord_celery.config.project import Project
 from coord_celery.pending import unticketed
+from coord_celery.pending.stored import Route
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.watching.reports import configuration, outcomes
 from coord_celery.watching.reports.outcomes import Runs, Shard, kind_key
@@ -28,10 +30,21 @@ from coord_core.client.for_plugins import core_of, fetch_pause_left_s
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import ListedLock, LockParty
 from coord_core.protocol.parking import PIECES_NAMED_MAX
+from coord_core.protocol.pending import (
+    CALLS_MAX,
+    DeleteCall,
+    ListedCall,
+    OutboxInfo,
+    OutboxState,
+    PendingKey,
+    PendingList,
+    PendingPage,
+    RevokeCalls,
+)
 from coord_core.protocol.semaphores import SemaphoreParty
 from coord_core.text import show_duration
 
-#: Maximum number of locks, of reserved or debounced keys, and of queues of waiting tasks that a snapshot reads.
+#: Maximum number of locks, of reserved keys, of pending calls, and of queues of waiting tasks that a snapshot reads.
 READ_MAX = 5_000
 #: Maximum number of parked tasks whose ids are read, those of the longest queues first.  Further ones are only counted.
 PARKED_MAX = 50_000
@@ -39,6 +52,13 @@ PARKED_MAX = 50_000
 CONFIGURATIONS_MAX = 50
 #: Maximum number of concurrent requests to the cluster.
 _CONCURRENT_MAX = 500
+
+#: A route is stuck if its first call has been due for this many seconds, and is still its first one `_CONFIRM_S` later.  A call
+#: that has waited for its lock is long overdue for a moment.
+UNSENT_S = 30.0
+_CONFIRM_S = 0.25
+#: The cluster keeps the id of a call whose message is lost.  A snapshot has it for this many seconds after it was due.
+_SENT_S = 86400.0
 
 _LOCK_KINDS = ("lock", "semaphore")
 
@@ -166,12 +186,26 @@ class Parked:
 
 @dataclass(frozen=True, slots=True)
 class Reserved:
-    """A key that is reserved for a queued task, or the window of a debounced one."""
+    """A key that is reserved for a queued task, or the pending call of a debounced or replaceable one."""
 
     path: str
+    #: The version of the value, or the ticket of the pending call.
     version: int
     resource: TaskResource
     queued: QueuedTask
+    #: What happens to a further call with this key.
+    next_call: Literal["duplicate", "joins", "replaces"] = "duplicate"
+    call: ListedCall | None = None
+
+    @property
+    def state(self) -> str:
+        """`ListedCall.state`.  The publisher of a reservation has sent its message."""
+        return "sent" if self.call is None else self.call.state
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the cluster has its message, which only a worker can send, or send again."""
+        return self.call is not None and self.call.size > 0
 
     @property
     def lock_path(self) -> str:
@@ -188,10 +222,13 @@ class Snapshot:
     #: Whether an app has more workers than its membership group can list.
     has_more_workers: bool = False
     gates: dict[str, Gate] = field(default_factory=dict)
-    #: The held locks and the reserved keys, both by task id.
+    #: The held locks, and the reserved keys and pending calls, by task id.
     holdings: dict[str, Holding] = field(default_factory=dict)
     reserved: dict[str, Reserved] = field(default_factory=dict)
     parked: list[Parked] = field(default_factory=list)
+    #: The projects of the workers that send pending calls, and since when each stuck route has a call that is due.
+    senders: list[Project] = field(default_factory=list)
+    stuck_routes: dict[Route, float] = field(default_factory=dict)
     #: By the name of a task: a path that more of its calls wait for than were read.  `states.py` fills it in from the events.
     long_queues: dict[str, str] = field(default_factory=dict)
     #: The state of the queues of waiting tasks, and of tasks that were refused or set aside (`waiting/refused.py`).
@@ -241,12 +278,17 @@ class Snapshot:
         return path not in self.gates or self.gates[path].has_dispatcher
 
 
-async def take_snapshot(client: AsyncClient, namespace: str) -> Snapshot:
-    """Read the state of one namespace.  Raises the errors of the client."""
+async def take_snapshot(client: AsyncClient, namespace: str, *, is_readable: bool = True) -> Snapshot:
+    """Read the state of one namespace.  Raises the errors of the client.
+
+    `is_readable`: whether the client's access token is valid for it.  If not, listings are empty, but other queries are refused.
+    """
     snapshot = Snapshot(namespace, taken_at=time.time())
 
     # Read reserved keys, waiting tasks and held locks in this order, because a task passes through these stages in the same order.
     await _read_reservations(client, snapshot)
+    if is_readable:
+        await _read_pending_calls(client, snapshot)
     app_resources = await listed(client, f"{namespace}{paths.APPS}/", ("parking", "group", "value"), snapshot)
     for path in _paths_of_kind(app_resources, "parking"):
         await _read_waiting_tasks(client, path, snapshot)
@@ -261,6 +303,8 @@ async def take_snapshot(client: AsyncClient, namespace: str) -> Snapshot:
 
     if snapshot.parked or snapshot.reserved or snapshot.workers:
         await _read_revocations(client, snapshot)
+    if snapshot.workers and any(reserved.state == "due" for reserved in snapshot.reserved.values()):
+        await _read_stuck_routes(client, snapshot)
     return snapshot
 
 
@@ -285,7 +329,7 @@ async def values_at(client: AsyncClient, value_paths: Sequence[str]) -> dict[str
 
 
 async def reserved_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[Reserved]:
-    """Yield the keys below a prefix that are reserved for a task that will run, in the order of their paths."""
+    """Yield the reservations below a path with a slash at its end, and then the pending calls, if their tasks will run."""
     cursor = None
     while True:
         listing = await client.list_locks(prefix, limit=_CONCURRENT_MAX, after=cursor, kinds=("value",))
@@ -295,14 +339,53 @@ async def reserved_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[Rese
 
         cursor = listing.next
         if cursor is None:
-            return
+            break
+
+    async with aclosing(_pending_keys(client, prefix)) as keys:
+        async for key in keys:
+            for reserved in _parse_pending_calls(key):
+                yield reserved
+
+
+async def pending_page(client: AsyncClient, prefix: str, after: str = "") -> PendingPage:
+    """Return a page of the keys with pending calls below a path with a slash at its end.  An older cluster has none."""
+    query = PendingList(client.namespace + prefix, after and client.namespace + after)
+    try:
+        page: PendingPage = await core_of(client).driver().ask(query)
+    except errors.UnsupportedVersion:
+        return PendingPage((), has_more=False)
+    keys = (msgspec.structs.replace(key, path=key.path.removeprefix(client.namespace)) for key in page.keys)
+    return PendingPage(tuple(keys), page.has_more)
+
+
+async def _pending_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[PendingKey]:
+    page = PendingPage((), has_more=True)
+    while page.has_more:
+        page = await pending_page(client, prefix, after=page.keys[-1].path if page.keys else "")
+        for key in page.keys:
+            yield key
 
 
 async def clear_reservation(client: AsyncClient, reserved: Reserved) -> bool:
     """Free a key, so that the next call is sent.  Return False if it has changed meanwhile."""
+    if reserved.call is not None:
+        return await _clear_pending_calls(client, reserved)
     left_s = reserved.queued.ttl()
     ttl = left_s if left_s > 0 else _CLEARED_TTL_S
     return await client.value(reserved.path).compare_and_set(reserved.version, _CLEARED, ttl=ttl) is not None
+
+
+async def _clear_pending_calls(client: AsyncClient, reserved: Reserved) -> bool:
+    """Revoke the calls that the cluster keeps, so that a worker stores their results.  It forgets those that were sent at once."""
+    page = await pending_page(client, f"{reserved.path.rpartition('/')[0]}/")
+    calls = [call for key in page.keys if key.path == reserved.path for call in key.calls if call.ticket <= reserved.version]
+    outbox = client.namespace + reserved.resource.namespace + paths.OUTBOX_PATH
+    is_cleared = False
+    for call in calls:  # the previous one first, or it would take the newest one's place
+        operation = RevokeCalls(outbox, (call.task_id,)) if call.size else DeleteCall(client.namespace + reserved.path, call.id)
+        answer = await core_of(client).driver().run(operation, operation.path)
+        is_cleared = bool(answer.tickets)
+    return is_cleared
 
 
 def _parse_reservations(values: Mapping[str, Versioned]) -> Iterator[Reserved]:
@@ -310,31 +393,93 @@ def _parse_reservations(values: Mapping[str, Versioned]) -> Iterator[Reserved]:
         resource = paths.resource_at(path)
         if resource is None:
             continue
-        for queued in _parse_queued_tasks(resource, value.value):
-            yield Reserved(path, value.version, resource, queued)
+        fields = unticketed.fields_of(value.value)
+        if resource.part == "windows":
+            for window in _unstarted_windows(fields):
+                yield Reserved(path, value.version, resource, window, next_call="joins")
+        elif resource.part == "queued":
+            queued = QueuedTask.decode(value.value)
+            if queued is not None and not queued.has_ended():
+                yield Reserved(path, value.version, resource, queued, "replaces" if fields.get("replaceable") else "duplicate")
 
 
-def _parse_queued_tasks(resource: TaskResource, value: bytes) -> list[QueuedTask]:
-    if resource.part == "windows":
-        fields = unticketed.fields_of(value)
-        project = Project.parse(fields.get("project"))
-        pending = [window for window in unticketed.windows_in(fields) if window.get("ticket", 0) > fields.get("started", 0)]
-        return [QueuedTask(window["task_id"], project, window["since"], window.get("due", 0)) for window in pending]
-    if resource.part != "queued":
-        return []
+def _unstarted_windows(fields: dict[str, Any]) -> Iterator[QueuedTask]:
+    project = Project.parse(fields.get("project"))
+    for window in unticketed.windows_in(fields):
+        if window.get("ticket", 0) > fields.get("started", 0):
+            yield QueuedTask(window["task_id"], project, window["since"], window.get("due", 0))
 
-    queued = QueuedTask.decode(value)
-    if queued is None or queued.has_ended():
-        return []
-    return [queued]
+
+def _parse_pending_calls(key: PendingKey) -> Iterator[Reserved]:
+    """Yield the calls that will run.  A duplicate's call is left out, because its task has a reservation."""
+    resource = paths.resource_at(key.path)
+    now = time.time()
+    for call in key.calls:
+        route = Route.parse(call.route)
+        if resource is None or route is None or call.state in ("duplicate", "replaced"):
+            continue
+        queued = QueuedTask(
+            call.task_id,
+            Project.parse(route.project),
+            since=now - call.since_ms / 1000,
+            due=now + call.due_in_ms / 1000,
+            message_id=call.id,
+            is_retry=not (route.exchange or route.routing_key),  # `newest.register_retry` knows no route
+            options={"queue": route.queue, "exchange": route.exchange},
+        )
+        yield Reserved(key.path, call.ticket, resource, queued, "joins" if key.is_debounced else "replaces", call)
 
 
 async def _read_reservations(client: AsyncClient, snapshot: Snapshot) -> None:
-    # `READ_MAX` bounds the values that are read, and not the reservations among them, because the value of a debounced key stays
-    # for hours after its run.
+    # `READ_MAX` bounds the values that are read, and not the reservations among them, because a cleared one stays for hours.
     rows = await listed(client, snapshot.namespace + paths.reservations_prefix(None), ("value",), snapshot)
     values = await values_at(client, list(rows))
     snapshot.reserved = {reserved.queued.task_id: reserved for reserved in _parse_reservations(values)}
+
+
+async def _read_pending_calls(client: AsyncClient, snapshot: Snapshot) -> None:
+    count = 0
+    async with aclosing(_pending_keys(client, snapshot.namespace + paths.reservations_prefix(None))) as keys:
+        async for key in keys:
+            count += 1
+            if count > READ_MAX:
+                snapshot.is_cut = True
+                return
+            for reserved in _parse_pending_calls(key):
+                _add_pending_call(snapshot, reserved)
+
+
+def _add_pending_call(snapshot: Snapshot, reserved: Reserved) -> None:
+    if reserved.is_kept or reserved.queued.due > snapshot.taken_at - _SENT_S:
+        snapshot.reserved[reserved.queued.task_id] = reserved
+    if reserved.state == "locked":
+        gate = snapshot.gates.setdefault(reserved.lock_path, Gate(reserved.lock_path))
+        gate.reasons.add("full")
+        gate.waits_since = min(gate.waits_since or math.inf, reserved.queued.due)
+
+
+async def _read_stuck_routes(client: AsyncClient, snapshot: Snapshot) -> None:
+    late = await _late_routes(client, snapshot.namespace)
+    if not late:
+        return
+    await asyncio.sleep(_CONFIRM_S)
+    for (text, due_ms), since in (await _late_routes(client, snapshot.namespace)).items():
+        if (text, due_ms) in late and (route := Route.parse(text)):
+            snapshot.stuck_routes[route] = since
+
+
+async def _late_routes(client: AsyncClient, namespace: str) -> dict[tuple[str, int], float]:
+    """Return since when the first call of each route is due, by the route and that time of the cluster."""
+    late, after = {}, ""
+    for _ in range(READ_MAX // CALLS_MAX):
+        state: OutboxState = await core_of(client).driver().ask(OutboxInfo(client.namespace + namespace + paths.OUTBOX_PATH, after))
+        for each in state.routes:
+            if each.due_ms is not None and each.due_ms <= state.now_ms - 1000 * UNSENT_S:
+                late[each.route, each.due_ms] = time.time() - (state.now_ms - each.due_ms) / 1000
+        if not state.has_more:
+            break
+        after = state.routes[-1].route
+    return late
 
 
 async def _read_waiting_tasks(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
@@ -419,6 +564,8 @@ async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> Non
         if path.endswith("/porter") and paths.is_internal(path):
             await _read_dispatchers(client, path, snapshot)
             continue
+        if row.holder is not None and "/outbox-" in path and paths.is_internal(path):
+            snapshot.senders.append(Project.of_owner(row.holder.owner))
         for holder in await _read_holders(client, path, row):
             if task_id := holder.owner.label:
                 since = time.time() - holder.since_ms / 1000

@@ -3,11 +3,12 @@
     it holds a lock or a permit                             running
     a worker whose session lives has started it             running, unless it was parked or has yet to get its lock
     the cluster has parked it                               waiting
+    its pending call is not sent yet                        queued, waiting
     its latest delivery has ended it                        succeeded, failed, skipped, revoked, ignored
     ... has retried it, or sent it back to the broker       retrying, waiting, queued
     ... is in a worker whose session lives                  queued
     ... was started by a worker whose session has ended     lost
-    its key is reserved                                     queued
+    its key is reserved, or its pending call is sent        queued
 
 The cluster is read before the events.  So its state does not count for a task that has ended since.
 """
@@ -108,7 +109,7 @@ def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord,
         _set_from_holding(task, holding, snapshot)
     elif parked is not None and ended_at < max(parked.since, snapshot.taken_at):
         _set_from_parking(task, parked, snapshot)
-    elif reserved is not None and _reservation_decides(task, reserved, ended_at):
+    elif reserved is not None and _reservation_decides(task, reserved, latest, snapshot):
         _set_from_reservation(task, reserved, snapshot)
     elif ended_at:
         record.ended = task
@@ -120,7 +121,7 @@ def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord,
     if snapshot.is_revoked(task.id):
         _set_state(task, State.REVOKED, task.since, "a worker drops its message when it gets it", path=task.path)
     elif reserved is not None:
-        task.has_key = reserved.resource.part == "queued"
+        task.has_key = reserved.next_call == "duplicate"
         task.due = reserved.queued.due
     return task
 
@@ -142,9 +143,13 @@ def _is_still_held(holding: Holding, latest: Delivery | None) -> bool:
     return holding.since > latest.last
 
 
-def _reservation_decides(task: TaskInfo, reserved: Reserved, ended_at: float) -> bool:
-    """Whether the events give the task no state, or its id was called again after its end."""
-    return task.state is State.UNKNOWN or 0 < ended_at < reserved.queued.since
+def _reservation_decides(task: TaskInfo, reserved: Reserved, latest: Delivery | None, snapshot: Snapshot) -> bool:
+    """Whether the events give the task no state, are about an earlier message, or its id was called again after its end."""
+    if latest is None or task.state is State.UNKNOWN:
+        return True
+    if reserved.state != "sent" and task.state is not State.RUNNING:
+        return latest.last < snapshot.taken_at
+    return _is_final(latest) and task.since < reserved.queued.since
 
 
 def _is_long_undelivered(task: TaskInfo, snapshot: Snapshot) -> bool:
@@ -178,11 +183,19 @@ def _set_from_parking(task: TaskInfo, parked: Parked, snapshot: Snapshot) -> Non
 def _set_from_reservation(task: TaskInfo, reserved: Reserved, snapshot: Snapshot) -> None:
     since = reserved.queued.since or snapshot.taken_at
     gate = snapshot.gates.get(reserved.lock_path)
-    if gate is not None and gate.unnamed:  # presumably one of the waiting tasks whose ids were not read
+    if gate is not None and reserved.state == "locked":
+        _set_state(task, State.WAITING, reserved.queued.due, gate.obstacle or "it is next", path=gate.path)
+        task.other = gate.holder
+    elif reserved.state == "delayed":
+        _set_state(task, State.QUEUED, since, "the cluster keeps it until it is due")
+    elif reserved.state == "due":
+        _set_state(task, State.QUEUED, since, "no worker has sent it to the broker yet")
+    elif gate is not None and gate.unnamed:  # presumably one of the waiting tasks whose ids were not read
         _set_state(task, State.WAITING, since, path=gate.path)
     else:
         state = State.RETRYING if reserved.queued.is_retry else State.QUEUED
         _set_state(task, state, since, "no worker has it yet")
+    task.is_in_worker = False
 
 
 def _set_state(task: TaskInfo, state: State, since: float, detail: str = "", *, path: str = "") -> None:

@@ -100,6 +100,8 @@ class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
     #: Whether there are more than `QUEUES_MAX` queues.
     is_cut: bool = False
     limits: tuple[LimitReport, ...] = ()
+    #: The name and the `debounce` of the first `LIMITS_MAX` debounced tasks that have no `max_wait`.
+    endless_debounces: tuple[tuple[str, Seconds], ...] = ()
     server: ServerReport = ServerReport()
     #: The queues for which the broker does not take the dispatcher's tasks; at most `QUEUES_MAX`.
     down_queues: tuple[str, ...] = ()
@@ -134,6 +136,7 @@ class QueueMeter:
         """Return the report that follows `former`.  `workers`: those of the app."""
         now = round(time.time(), 1)
         report = AppReport(since=now, at=now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
+        report = replace(report, endless_debounces=tuple(_endless_debounces_of(self._app))[:LIMITS_MAX])
         known = {}
         if former is not None:
             known = {queue.name: replace(queue, empty_at=former.last_empty(queue)) for queue in former.queues}
@@ -292,6 +295,13 @@ def _static_routes(routers: Any) -> Iterator[Any]:
             yield from (pair[1] for pair in map(tuple, router) if len(pair) == 2)
         elif isinstance(router, Mapping):
             yield from router.values()
+
+
+def _endless_debounces_of(app: Celery) -> Iterator[tuple[str, float]]:
+    for name, task in sorted(app.tasks.items()):
+        options: Any = getattr(task, "coord_options", None)
+        if getattr(options, "debounce", None) and not options.max_wait:
+            yield text_of(name), options.debounce
 
 
 def _limits_of(app: Celery) -> Iterator[LimitReport]:

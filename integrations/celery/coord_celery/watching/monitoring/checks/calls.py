@@ -4,7 +4,8 @@ The checks need events, and see only the calls that publishers record (`events/c
 number of calls a second for each task and queue, and none if the app's class overrides `send_task`.  A pool process leaves out the
 calls of its last second.  A call that Celery refuses for its arguments is not recorded.
 
-A call that has reserved a key needs no event if it names its queue, because its reservation has the options of the call.
+A call that has reserved a key needs no event if it names its queue, because its reservation has the options of the call.  No
+pending call is recorded, because it may never be sent.  The cluster has its route.
 """
 
 import time
@@ -83,6 +84,34 @@ def check_lost_calls(namespace: Namespace) -> Iterator[Problem]:
                 yield from _check_route(namespace, topic, batches, call_counts)
 
     yield from _check_misrouted_calls(namespace, misrouted_counts)
+
+
+def check_stuck_routes(namespace: Namespace) -> Iterator[Problem]:
+    """Report an error if pending calls are due, and no dispatcher sends them.  Other checks report a lack of workers or brokers."""
+    snapshot = namespace.snapshot
+    if any(app.is_broker_up is False for app in namespace.apps):
+        return
+
+    for route, since in snapshot.stuck_routes.items():
+        project = Project.parse(route.project)
+        queue = route.queue or route.routing_key
+        statement = f"Calls of {route.task} have been due for {ago(since)}"
+        if snapshot.has_only_other_workers(project):
+            kind = Kind.BROKER
+            statement += f", but were published to {project}, which no worker uses"
+            to_do = "Give their caller the `broker_url` of the workers, and repeat them. Or start a worker for that broker"
+        elif all(project.differs_from(sender) for sender in snapshot.senders):
+            kind = Kind.NO_WORKER
+            statement += ", and no worker sends debounced and replaceable calls"
+            to_do = "Workers of release 0.9 cannot, so upgrade one. If one is newer, its log says why it does not"
+        else:
+            kind = Kind.BROKER
+            statement += f", and cannot be sent to the queue {queue}"
+            to_do = (
+                "The queue is down, or the workers may not write to it: a worker's log has the error. The calls stay in the "
+                "cluster, and run when the queue is back. If no log has an error, no worker of their app runs"
+            )
+        yield Problem("error", kind, statement, to_do, namespace.path, about="kind", subject=route.task)
 
 
 def _check_misrouted_calls(namespace: Namespace, unreserved_counts: Counter[Sent]) -> Iterator[Problem]:
@@ -172,7 +201,25 @@ def _count_late_calls(history: History, namespace: Namespace) -> Counter[Sent]:
             continue  # left to `_check_misrouted_calls` and `check_blocked_keys`
         if now - REPORTED_S < batch.at < now - LATE_S:
             call_counts[batch] += 1
+
+    for task in namespace.tasks:
+        call = _sent_pending_call(task, namespace)
+        if call is not None and max(history.since, now - REPORTED_S) < call.at < now - LATE_S:
+            call_counts[call] += 1
     return call_counts
+
+
+def _sent_pending_call(task: TaskInfo, namespace: Namespace) -> Sent | None:
+    """Return a pending call that no worker has received, and that the cluster cannot send again."""
+    reserved = namespace.snapshot.reserved.get(task.id)
+    if reserved is None or reserved.call is None or reserved.is_kept:
+        return None
+    if task.state is not State.QUEUED or task.worker:
+        return None
+    call = _reserved_call(task, reserved.queued)
+    if call is None or _is_misrouted(call, namespace):
+        return None
+    return replace(call, at=task.due, recorded=task.due)
 
 
 def _check_route(namespace: Namespace, topic: str, batches: Sequence[Sent], call_counts: Counter[Sent]) -> Iterator[Problem]:

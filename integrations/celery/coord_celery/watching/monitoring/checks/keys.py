@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from operator import attrgetter
 
 from coord_celery.config.project import Project
@@ -110,7 +111,7 @@ def _keys_of_lost_messages(tasks: Sequence[TaskInfo], namespace: Namespace, late
         statement += f", and {plural(len(others), 'other key')}"
 
     to_do = (
-        f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, the next call has it sent "
+        f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, a later call has it sent "
         f"again within about a minute; {clear_command(task)} frees the key at once. Also check that its queue has a "
         "worker, and none of another deployment: `celery -A APP inspect active_queues` lists all"
     )
@@ -122,26 +123,24 @@ def _keys_of_lost_messages(tasks: Sequence[TaskInfo], namespace: Namespace, late
 
 
 def check_debounces(namespace: Namespace) -> Iterator[Problem]:
-    """Report tasks with a `debounce` and no `max_wait` that new calls keep putting off.  Needs events.
+    """Report tasks with a `debounce` and no `max_wait` that new calls keep putting off.
 
     A task is reported after `DEBOUNCES_MAX` times its `debounce`, and at least `LATE_S`.  It is a warning after `LONG_S`.
     """
     now = time.time()
+    debounces = dict(chain.from_iterable(report.endless_debounces for report in namespace.snapshot.reports.values()))
     for task_id, reserved in namespace.snapshot.reserved.items():
-        if reserved.queued.due <= now:
-            continue
-        record = namespace.record_of(task_id)
-        if record is None or not record.deliveries:
+        if reserved.next_call != "joins" or reserved.queued.due <= now:
             continue
 
-        debounce_s = record.deliveries[-1].endless_debounce
+        debounce_s = debounces.get(reserved.resource.task, 0)
         since = reserved.queued.since
         if debounce_s > 0 and since < now - max(LATE_S, DEBOUNCES_MAX * debounce_s):
             call = gate_text(reserved.path, namespace.path)
             statement = f"{call} has not run for {ago(since)}: each call puts it off by its `debounce`, and calls do not stop"
             level: Level = "warning" if since < now - LONG_S else "notice"
             problem = Problem(level, Kind.DELAYED, statement, "Give it a `max_wait`", namespace.path, about="task", subject=task_id)
-            yield replace(problem, advice_group=(record.name,))
+            yield replace(problem, advice_group=(reserved.resource.task,))
 
 
 def free_key_of(task_id: str, namespace: Namespace) -> Repair | None:

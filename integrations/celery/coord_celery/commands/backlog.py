@@ -1,4 +1,4 @@
-"""Finds the waiting calls that a purge deletes (`commands/purge.py`).  Changes nothing.
+"""Finds the waiting calls that a purge deletes (`purge.py`): parked tasks and pending calls.  Changes nothing.
 
 Tasks of several names and projects can wait under one key, so the purge must read each message to select it.  It trusts only the
 messages that the dispatcher would send, and decodes only the bodies that a worker would decode.
@@ -6,6 +6,7 @@ messages that the dispatcher would send, and decodes only the bodies that a work
 
 import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,16 +14,18 @@ from celery import Celery
 from celery.app.task import Context
 from kombu import compression, serialization
 
-from coord_celery.cluster.paths import WORKFLOW_TASK, is_lock_of, limit_of_rate, project_path
+from coord_celery.cluster.paths import ROOT, WORKFLOW_TASK, is_lock_of, is_spare, limit_of_rate, project_path
 from coord_celery.config.project import Project
 from coord_celery.definition.limit import root_of
-from coord_celery.messages.headers import COMPRESSION_HEADER, PROJECT_HEADER, own_headers
+from coord_celery.messages.headers import COMPRESSION_HEADER, PROJECT_HEADER, ParkedHeader, Reservation, original_id, own_headers
 from coord_celery.messages.signing import Keyring
 from coord_celery.messages.task_message import TaskMessage, queue_of
+from coord_celery.pending import stored
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, keys_of, location_of, parking_path
 from coord_core import Client, errors
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.parking import PIECES_NAMED_MAX, Delivery
+from coord_core.protocol.pending import ListedCall
 
 #: What `paths.waiting_queue_of` appends to a path.
 _KEY_SUFFIX = re.compile(r" (next|[0-9a-f]{12})$")
@@ -47,13 +50,23 @@ class Selection:
 class WaitingCall:
     """A selected call."""
 
-    lot: str
-    parked: Delivery
+    #: The path of its parking lot, or of its key's pending calls.
+    path: str
+    stored: Delivery | ListedCall
     task: str
     task_id: str
     #: The path of the first lock or limit that it needs.
     gate: str
-    has_turn: bool
+    has_turn: bool = False
+
+    @property
+    def lot(self) -> str | None:
+        """None: it is a pending call."""
+        return self.path if isinstance(self.stored, Delivery) else None
+
+    @property
+    def is_spare(self) -> bool:
+        return self.lot is not None and is_spare(self.stored.id)
 
 
 class Holders:
@@ -95,8 +108,13 @@ class Backlog:
         self._holders = Holders(self._client)
         #: How many calls of each other project wait in the same lot.
         self.of_other_projects = Counter[str]()
-        #: The selected calls, the newest first.  If they are deleted in this order, none moves up and gets a turn.
+        #: The selected calls.  If they are deleted in this order, none moves up: first the pending calls, the oldest of a key
+        #: first, and then the parked ones, the newest first.
         self.calls: list[WaitingCall] = []
+        #: The reservations whose duplicates the cluster keeps as selected pending calls.
+        self.with_duplicates: list[Reservation] = []
+        #: The message ids of all parked calls.
+        self._parked_ids = set[str]()
         #: The numbers of messages that may be selected but cannot be trusted, by the reason.
         self.refused = Counter[str]()
         #: The names in all waiting calls, selected or not.
@@ -104,7 +122,7 @@ class Backlog:
         self.queues = set[str]()
 
     def read(self) -> None:
-        """Read the app's lot, and the calls that the dispatcher of another project has put aside (`KeptTasks`)."""
+        """Read the app's lot, the calls that another project's dispatcher has put aside (`KeptTasks`), and the pending calls."""
         lot = parking_path(self._app)
         for parked, has_turn in self._parked_in(lot):
             self._add(lot, parked, key=parked.key, has_turn=has_turn)
@@ -114,7 +132,47 @@ class Backlog:
             original_key = parked.key.partition(" ")[2]  # without the prefix of `KeptTasks`
             self._add(kept_lot, parked, key=original_key, has_turn=has_turn)
 
-        self.calls.sort(key=lambda call: call.parked.ticket, reverse=True)
+        self.calls.sort(key=lambda call: call.stored.ticket, reverse=True)
+        self.read_pending(ROOT)
+
+    def read_pending(self, below: str) -> None:
+        """Read the pending calls below a path.  One without a message is in the broker, or is parked."""
+        parked, self.calls = self.calls, []
+        with suppress(errors.UnsupportedVersion):  # such a cluster has none
+            for key in stored.pending_calls(self._client).keys(below, with_messages=True):
+                for call in key.calls:
+                    if call.message:
+                        self._add_pending(key.path, call)
+        self.calls += parked
+
+    def _add_pending(self, path: str, call: ListedCall) -> None:
+        route = stored.Route.parse(call.route)
+        if route is None or not self._is_own(route):
+            return
+        queue = route.queue or route.routing_key
+        self.tasks.add(route.task)
+        self.queues.add(queue)
+        if not (self._selection.has_task(route.task) and self._selection.has_queue(queue)):
+            return
+        if call.state == "duplicate":
+            self.with_duplicates.append(Reservation(path, call.ticket))
+            return
+        if call.id in self._parked_ids:
+            return
+
+        try:
+            stored.decode(self._app, path, call.message)
+        except TaskRefused as error:
+            self.refused[str(error)] += 1
+            return
+        self.calls.append(WaitingCall(path, call, route.task, call.task_id, gate=f"{path.rpartition('/')[0]}/lock"))
+
+    def _is_own(self, route: stored.Route) -> bool:
+        """Whether this app's dispatcher would send the calls.  All apps of a namespace keep theirs below the same path."""
+        owner = Project.parse(route.project)
+        if self.project.differs_from(owner):
+            return False
+        return owner.app == self.project.app or route.task in self._app.tasks
 
     def _parked_in(self, lot: str) -> list[tuple[Delivery, bool]]:
         """Return each parked message, and whether it has a turn.  Turns are read last, or a new one could be missed."""
@@ -141,9 +199,9 @@ class Backlog:
             return
 
         gate = _KEY_SUFFIX.sub("", key.removesuffix(f" {parked.id}"))
-        call = WaitingCall(
-            lot=lot, parked=parked, task=str(fields["task"]), task_id=str(fields["id"]), gate=gate, has_turn=has_turn
-        )
+        call = WaitingCall(lot, parked, task=str(fields["task"]), task_id=str(fields["id"]), gate=gate, has_turn=has_turn)
+        if header := ParkedHeader.from_headers(message.headers):
+            self._parked_ids.add(original_id(header.message_id))
         queue = queue_of(self._app, message.options) or str(message.options.get("routing_key"))
         self.tasks.add(call.task)
         self.queues.add(queue)
@@ -161,7 +219,7 @@ class Backlog:
         After the dispatcher has sent a message, the cluster knows only its key, and not its task or queue.
         """
         lot = self._client.parking(parking_path(self._app))
-        selected_ids = {call.parked.id for call in self.calls}
+        selected_ids = {call.stored.id for call in self.calls if call.lot}
         unselected_turns = Counter[str]()
         for parked in Jobs(self._client).uncommitted(lot.path):
             if not parked.expired and parked.id not in selected_ids:
@@ -213,7 +271,7 @@ def limits_by_task(app: Celery) -> dict[str, list[str]]:
 
 def request_of(app: Celery, call: WaitingCall) -> Context:
     """Return the request that a worker would make.  It has no arguments, chain or chord if the body cannot be decoded."""
-    message = decode_message(call.parked.message)
+    message = decode_message(call.stored.message)
     fields = dict(message.headers)
     match _read_body(app, message):
         case [args, kwargs, dict(callbacks)]:
