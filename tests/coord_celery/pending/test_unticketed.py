@@ -7,6 +7,7 @@ import uuid
 import pytest
 from celery import Celery, states
 
+from tests.coord_celery.command_line import invoke
 from tests.coord_celery.queued import run, run_all, take_all
 
 BASE = "/celery/singleton/sync/account=7"
@@ -81,5 +82,13 @@ def test_call_runs_if_its_value_is_damaged(app, declare, ran, options, call, con
     call(sync, "a")
     for part in ("queued", "windows"):
         app.coord_link.client().value(f"{BASE}/{part}").set(content)
+    run_all(sync)
+    assert ran == ["a"]
+
+
+def test_replaceable_call_runs_after_its_key_was_cleared(app, declare, ran):
+    sync = declare(on_duplicate="replace")
+    replaceable(sync, "a")
+    assert invoke(app, "queue", "clear", "--all") == (0, "freed 1 key\n")
     run_all(sync)
     assert ran == ["a"]

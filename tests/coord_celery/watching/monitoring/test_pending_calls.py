@@ -13,7 +13,7 @@ from coord_core.client.runtime.driver import Driver
 from coord_core.protocol.pending import PendingList
 from tests.coord_celery.command_line import invoke
 from tests.coord_celery.queued import lock_of, pending_of, run_all, run_next, send_pending, take_all
-from tests.coord_celery.watching.monitoring.stage import Stage, delivery
+from tests.coord_celery.watching.monitoring.stage import BEAT, Stage, delivery
 from tests.support.waiting import until
 
 FINE = ("good", "No problem found")
@@ -97,7 +97,8 @@ def test_calls_that_no_dispatcher_sends_are_reported_with_the_cause(app, stage, 
     until(lambda: pending_of(app) == ["due"], "the call is due")
     level, text = console.worst()
     assert (level, text.endswith("no worker sends debounced and replaceable calls")) == ("error", True)
-    with app.coord_link.client().lock(outbox_lock_path("shop", "shop/")):
+    with app.coord_link.client().lock(outbox_lock_path("shop", "shop/"), label="dispatcher"):
+        assert "dispatcher" not in console.states()
         assert f"cannot be sent to the queue {app.conf.task_default_queue}" in console.worst()[1]
         run_all(sync)
         assert console.worst() == FINE
@@ -121,6 +122,17 @@ def test_debounce_that_calls_keep_putting_off_is_reported(app, stage, declare, c
     declare(debounce=600, max_wait=max_wait).delay(7)
     stage.report(endless_debounces=QueueMeter(app).measure(None, []).endless_debounces)
     assert ("each call puts it off" in console.get("/").text) == is_reported
+
+
+def test_periodic_call_that_waits_for_its_lock_has_its_usual_time(stage, declare, console):
+    sync = declare(on_duplicate="replace")
+    stage.candidacy = stage.client.election(BEAT).enter()
+    due = stage.was_due(100)
+    stage.outcomes("succeeded", name="sync", entry="nightly", ago=80_000, due=due - 86_400, took=3_600)
+    assert "no worker has started it" in console.worst()[1]
+    with lock_of(sync, 7):
+        sync.delay(7)
+        assert console.headline() == FINE
 
 
 def test_window_that_release_0_9_has_queued_is_shown(stage, console):

@@ -566,6 +566,7 @@ async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> Non
             continue
         if row.holder is not None and "/outbox-" in path and paths.is_internal(path):
             snapshot.senders.append(Project.of_owner(row.holder.owner))
+            continue
         for holder in await _read_holders(client, path, row):
             if task_id := holder.owner.label:
                 since = time.time() - holder.since_ms / 1000
