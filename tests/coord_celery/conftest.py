@@ -8,9 +8,11 @@ process starts these.
 import contextlib
 import itertools
 import json
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
 from collections import defaultdict
@@ -33,6 +35,7 @@ from coord_celery.waiting.parking import parking_path
 from coord_celery.waiting.sender import Sender
 
 import coord_core
+from coord_core import embedded
 from tests.coord_celery.processes import children_of, is_running, with_our_path
 from tests.coord_celery.rabbitmq import RabbitMQ
 from tests.coord_celery.shop import make_app
@@ -127,6 +130,25 @@ def app(cluster):
     app.conf.update(coord_url=url_of_new_namespace(cluster), task_default_queue=uuid.uuid4().hex)
     yield app
     app.coord_link.close()
+
+
+@pytest.fixture(scope="module")
+def node_in_process():
+    """Return the URL of a node whose disk is fast, and whose constants a test can change."""
+    memory = Path("/dev/shm")
+    directory = tempfile.mkdtemp(prefix="coord-test-", dir=memory if memory.is_dir() else None)
+    with coord_core.connect(f"coord+embedded://{directory}"):
+        yield f"coord+embedded://{directory}"
+    embedded.stop(directory)  # clients of a test that has failed may still use it
+    shutil.rmtree(directory, ignore_errors=True)
+
+
+@pytest.fixture
+def _no_pauses(app, node_in_process, monkeypatch):
+    """Give `app` a cluster that hands out a key's next pending call at once, although a message is on its way."""
+    app.conf.update(coord_url=f"{node_in_process}?ttl={TTL}s&timeout=60s", coord_namespace=f"/{uuid.uuid4().hex}")
+    monkeypatch.setattr("coord_core.machine.pending.keys.SEND_PAUSE_MS_MAX", 0)
+    monkeypatch.setattr("coord_core.machine.pending.tables.ENDED_BATCH_MS", 1)
 
 
 @pytest.fixture

@@ -12,10 +12,12 @@ from typing import Any
 from celery import Celery
 from coord_celery.cluster.cleanup import CleanupThread
 from coord_celery.running import finish
+from coord_celery.waiting.sender import Sender
 
 from coord_core import DistributedLock, DistributedValue, ParkingLot
 from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.jobs import Jobs
+from coord_core.client.pending import PendingCalls
 
 #: The methods that send a request.  A simulated process pauses before each of them, so that another process can run.
 REQUESTS = (
@@ -24,7 +26,9 @@ REQUESTS = (
     (DistributedLock, "acquire", "release", "holder", "closure"),
     (Jobs, "acquire", "release"),
     (ParkingLot, "park", "unpark"),
+    (PendingCalls, "put", "keep_duplicate", "key", "delete", "take", "resend", "settle"),
     (Celery, "send_task"),
+    (Sender, "send"),
     (finish, "publish_again"),
     (CleanupThread, "put"),
 )

@@ -22,6 +22,9 @@ from coord_celery.waiting.sender import Sender
 
 from tests.support.waiting import until
 
+#: With these options, the cluster does not keep the message of a replaceable call, so its publisher sends it at once.
+NOT_KEPT = {"stamped_headers": ["batch"], "batch": "b1"}
+
 
 def published(shop, name="tick"):
     """Return for each due time of an entry, in order, the ids of its messages: there is no worker in the tests of beats."""
@@ -125,6 +128,12 @@ def send_pending(app, within_s=5):
             if not times_ms or min(times_ms) > state.now_ms + 1000 * within_s:
                 return
             time.sleep(max(0, min(times_ms) - state.now_ms) / 1000)
+
+
+def take_due(task):
+    """Like `take`, but first send the pending calls that are due."""
+    send_pending(task.app)
+    return take(task)
 
 
 def run_all(task):

@@ -231,6 +231,10 @@ def declare_tasks(app):
     def rerun(self, name, gate=None):
         return work(self, gate)
 
+    @singleton_task(app, shared=False, bind=True, unique_on=("name",), debounce=0.1)
+    def debounced(self, name):
+        return work(self, None)
+
     @singleton_task(app, shared=False, bind=True, unique_on=("name",), debounce=3600)
     def debounced_for_an_hour(self, name):
         return work(self, None)

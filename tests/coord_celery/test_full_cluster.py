@@ -21,7 +21,15 @@ from coord_celery.throttled_log import ThrottledLog
 from coord_core import DistributedValue, errors
 from coord_core.config import StorageConfig
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.queued import dispatch, lock_of, run, run_next, take
+from tests.coord_celery.queued import (
+    dispatch,
+    lock_of,
+    run,
+    run_all,
+    run_next,
+    send_pending,
+    take_due,
+)
 from tests.server.conftest import nodes
 from tests.support.access_cluster import Cluster
 from tests.support.small_disk import MIB, SmallDisk
@@ -37,7 +45,7 @@ RESERVING_OPTIONS = [
     {"rerun_if_dirty": True},
     {"on_duplicate": "replace"},
     {"on_duplicate": "raise"},
-    {"debounce": 30},
+    {"debounce": 0.001},
 ]
 
 
@@ -89,7 +97,7 @@ def declare_flaky(app, ran, fill, **options):
 def test_retry_is_sent_and_runs(app, ran, fill, options):
     charge = declare_flaky(app, ran, fill, **options)
     result = charge.delay(7)
-    run_next(charge)
+    run(charge, take_due(charge))
     assert result.state == states.RETRY
     run_next(charge)
     assert (ran, result.get(timeout=60)) == ([0, 1], "charged")
@@ -113,7 +121,7 @@ def test_calls_with_send_are_sent_and_run(declare, ran, fill, options, at_once):
     fill()
     calls = [(7, "first"), (8, "second")]
     results = sync.delay_many(calls) if at_once else [sync.delay(*call) for call in calls]
-    run_next(sync), run_next(sync)
+    run_all(sync)
     assert [result.get(timeout=60) for result in results] == ran == ["first", "second"]
 
 
@@ -132,7 +140,7 @@ def test_equal_calls_are_sent_by_default_and_make_one_run(declare, ran, fill):
     assert (ran, [result.get(timeout=60) for result in results]) == (["first"], ["first"] * 2)
 
 
-@pytest.mark.parametrize("options", [*RESERVING_OPTIONS[-3:], {"on_unavailable": ("raise", "retry")}], ids=str)
+@pytest.mark.parametrize("options", [{"on_duplicate": "raise"}, {"on_unavailable": ("raise", "retry")}], ids=str)
 def test_other_calls_raise_until_there_is_room(app, declare, ran, fill, options):
     sync = declare(**options)
     paths = fill()
@@ -148,25 +156,15 @@ def test_other_calls_raise_until_there_is_room(app, declare, ran, fill, options)
     assert ran == ["sent"]
 
 
-def test_debounced_call_does_not_raise_after_its_message_is_sent(declare, ran, monkeypatch, caplog):
-    sync = declare(debounce=30)
-    monkeypatch.setattr("coord_celery.publishing.debounce._confirm_sent", mock.Mock(side_effect=errors.LimitExceeded("no room")))
-    result = sync.delay(7, "sent")
-    run_next(sync)
-    assert (ran, result.state) == (["sent"], states.SUCCESS)
-    assert "no room" in caplog.text
-
-
-def test_replaced_message_of_a_debounced_call_does_not_fail_the_shared_result(declare, ran, fill, monkeypatch):
-    """A worker that drops an overdue message seals its window, which makes the value larger."""
-    sync = declare(debounce=30)
-    result, _ = sync.delay(7, "old"), sync.delay(7, "new")
-    monkeypatch.setattr("coord_celery.running.debouncing._should_seal", lambda *_: True)
+@pytest.mark.parametrize("options", [{"on_duplicate": "replace"}, {"debounce": 0.001}], ids=str)
+def test_newest_call_runs_without_room_for_values(app, declare, ran, fill, options):
+    sync = declare(**options)
     fill()
-    run_next(sync)
-    assert result.state == states.PENDING
-    run_next(sync)
-    assert (ran, result.get(timeout=60)) == (["new"], "new")
+    older = sync.delay(7, "old")
+    send_pending(app)
+    newer = sync.delay(7, "new")
+    run_all(sync)
+    assert (ran, older.state, newer.result) == (["new"], states.SUCCESS, "new")
 
 
 def test_calls_still_wait_for_their_limit_and_run(app, ran, fill):
@@ -238,7 +236,7 @@ def test_call_either_raises_or_its_work_is_done_whenever_the_cluster_fills_up(ap
             continue
         accepted.append(order)
         for _ in range(3):
-            run(charge, take(charge))
+            run(charge, take_due(charge))
         assert (result.state, lock_of(charge, order).holder()) == (states.SUCCESS, None)
     assert ran == accepted
 

@@ -13,7 +13,7 @@ from coord_celery.reservations import reservation
 
 from coord_core import AsyncDistributedValue, errors
 from coord_core.client.blocking.bridge import Bridge
-from tests.coord_celery.queued import lock_of, run_next, take
+from tests.coord_celery.queued import lock_of, run_all, run_next, take
 from tests.support.waiting import until
 
 
@@ -72,9 +72,9 @@ def test_delay_many_does_not_send_duplicates(declare, on_duplicate):
 def test_last_call_of_a_key_replaces_the_others(declare, ran):
     sync = declare(on_duplicate="replace")
     sync.delay(1, "before")
-    for _ in [None, *sync.delay_many([(1, "a"), (2, "b"), (1, "newest of 1"), (2, "newest of 2")])]:
-        run_next(sync)
-    assert ran == ["newest of 1", "newest of 2"]
+    sync.delay_many([(1, "a"), (2, "b"), (1, "newest of 1"), (2, "newest of 2")])
+    run_all(sync)
+    assert sorted(ran) == ["newest of 1", "newest of 2"]
 
 
 def test_call_is_not_dropped_for_a_revoked_task(app, declare):
@@ -233,12 +233,11 @@ def test_calls_with_shared_limits_are_reserved_and_run(declare, ran):
     assert results[2].id == results[0].id
 
 
-@pytest.mark.parametrize("options", [{}, {"debounce": 600}], ids=["duplicate", "debounced"])
+@pytest.mark.parametrize("options", [{}, {"debounce": 0.001}], ids=["duplicate", "debounced"])
 def test_all_calls_of_one_thread_get_the_result_with_rpc(app, declare, options):
     """The worker sends the result once to each thread."""
     app.conf.update(result_backend="rpc://", broker_transport_options={"polling_interval": 0.01})
     sync = declare(**options)
     results = [*sync.delay_many([(1, "a"), (1, "a")]), sync.delay(1, "a")]
-    for _ in range(3 if options else 1):
-        run_next(sync)
+    assert run_all(sync) == 1
     assert [result.get(timeout=60) for result in results] == ["a"] * 3

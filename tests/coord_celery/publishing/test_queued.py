@@ -21,8 +21,7 @@ from coord_celery.reservations.reservation import QueuedTask, reserve
 from coord_celery.waiting.parking import parking_path
 
 from coord_core import errors
-from tests.coord_celery.publishing.queue_length import waiting
-from tests.coord_celery.queued import dispatch, run, run_next, take
+from tests.coord_celery.queued import dispatch, run, run_all, run_next, take
 from tests.support.waiting import until
 
 
@@ -107,46 +106,16 @@ def test_call_tries_once_more_if_its_session_has_expired(declare, monkeypatch):
 # --- lost messages ---------------------------------------------------------------------------------------------------------------
 
 
-def contents(message):
-    """Return all that a message carries, except its arguments and what tells it from its copies."""
-    headers = {name: value for name, value in message.headers.items() if not name.startswith("coord_")}
-    headers["expires"] = headers["expires"] and round(datetime.fromisoformat(headers["expires"]).timestamp(), -2)
-    properties = [message.properties.get(name) for name in ("priority", "reply_to", "correlation_id")]
-    return (
-        headers | {"argsrepr": "", "stamped_headers": headers["stamped_headers"] or None},
-        message.payload[2],
-        properties,
-        message.delivery_info["routing_key"],
-    )
-
-
-#: Options of a call, and whether a reservation can store them.
-OPTIONS = [
-    ({}, True),
-    ({"retries": 2, "root_id": "root", "parent_id": "parent", "reply_to": "caller", "origin": "web"}, True),
-    ({"priority": 3, "time_limit": 90, "soft_time_limit": 60, "shadow": "other", "ignore_result": True}, True),
-    ({"expires": datetime(2100, 1, 1, tzinfo=UTC)}, True),
-    ({"retries": 1, "group_id": "group", "group_index": 4}, True),
-    ({"link_error": signature("report")}, False),
-    ({"retries": 1, "link": [signature("notify")]}, False),
-    ({"retries": 1, "chain": [signature("notify")]}, False),
-    ({"retries": 1, "chord": signature("notify"), "group_id": "group"}, False),
-    ({"stamped_headers": ["batch"], "batch": "b1"}, False),
-    ({"headers": {"user": "ann"}}, False),
-    ({"shadow": "long" * 1_000}, False),
-]
-
-
-@pytest.mark.parametrize(("options", "are_stored"), OPTIONS, ids=[",".join(options) for options, _ in OPTIONS])
-def test_late_message_is_replaced_only_by_one_that_carries_the_same(app, declare, probe, ran, options, are_stored):
+def test_copy_has_the_id_retries_and_expiry_of_the_queued_task_and_the_rest_of_the_duplicate(app, declare, probe):
     sync = declare()
-    first = sync.apply_async((7, "first"), **options)
-    late = take(sync)
-    own = {"link_error": signature("own"), "priority": 9, "time_limit": 5, "expires": 3600, "stamped_headers": ["own"], "own": 1}
-    second = sync.apply_async((7, "second"), **own)
-    assert ((second.id == first.id), sync.delay(7).id, waiting(app)) == (are_stored, second.id, 1)
-    if are_stored:
-        assert contents(take(sync)) == contents(late)
+    first = sync.apply_async((7, "first"), retries=2, expires=datetime(2100, 1, 1, tzinfo=UTC), headers={"trace": "old"})
+    assert purge(app) == 1
+    sync.apply_async((7, "second"), link_error=signature("own"), time_limit=5, expires=3600, headers={"trace": "new"})
+    probe()
+    copy = take(sync)
+    assert [copy.headers[name] for name in ("id", "retries", "trace", "timelimit")] == [first.id, 2, "new", [5, None]]
+    assert datetime.fromisoformat(copy.headers["expires"]).year >= 2099
+    assert (copy.payload[0], copy.payload[2]["errbacks"]) == ([7, "second"], None)
 
 
 @pytest.mark.parametrize(
@@ -156,8 +125,7 @@ def test_late_message_is_replaced_only_by_one_that_carries_the_same(app, declare
         {"serializer": "pickle"},
         {"stamped_headers": "other"},
         {"queue": {"name": "other"}},
-        {"headers": 1},
-        {"headers": [["other"]]},
+        {"retries": "many"},
     ],
     ids=str,
 )
@@ -168,9 +136,9 @@ def test_options_that_no_call_has_stored_do_not_reach_the_broker(app, declare, p
     first, value = take(sync), app.coord_link.client().value(reservation_path("sync", "account=7"))
     value.set(json.dumps(json.loads(value.get().value) | {"options": stored}).encode())
     result = sync.delay(7)
+    probe()
     second = take(sync)
     assert (second.headers["id"], second.payload, second.content_type) == (result.id, first.payload, first.content_type)
-    assert result.id != first.headers["id"]
 
 
 def test_late_retry_continues_its_chain_after_another_call_has_run(app, declare, probe, ran):
@@ -184,7 +152,7 @@ def test_late_retry_continues_its_chain_after_another_call_has_run(app, declare,
 
 
 def test_message_that_arrives_after_its_copy_does_not_run(app, declare, probe, ran):
-    """The message was only late: a worker kept it behind a long task.  `test_sent_again.py` tests all interleavings."""
+    """The message was only late: a worker kept it behind a long task.  `pending/test_copies.py` has all orders."""
     sync = declare()
     first = sync.delay(7, "first")
     late = take(sync)
@@ -216,9 +184,9 @@ def test_resent_task_is_not_skipped_as_a_duplicate_of_its_own_waiting_message(ap
     client = app.coord_link.client()
     lot = client.parking(parking_path(app))
     with client.lock(sync.coord_options.rules.gate_path("sync", "account=7"), label="another"):
-        run_next(sync)
         sync.delay(7, "again")
         probe()
+        run_next(sync)
         run_next(sync)
         assert lot.info().pieces == 1
         assert retry.state == "WAITING"
@@ -330,83 +298,15 @@ def test_clearing_does_not_touch_the_lock_of_a_running_task(app, declare):
 # --- on_duplicate="replace" ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("_no_pauses")
 def test_replaced_task_does_not_run_even_if_it_arrives_after_its_successor_has_run(app, declare, ran):
     """For example, the first call had a longer countdown."""
     sync = declare(on_duplicate="replace")
     first = sync.delay(7, "old")
     message = take(sync)
     sync.delay(7, "new")
-    run_next(sync)
+    run_all(sync)
     assert run(sync, message) == first.id
-    assert ran == ["new"]
-
-
-def test_retry_takes_the_place_of_a_newer_task_that_has_expired(declare, ran):
-    """RabbitMQ drops an expired message, and no worker sees it."""
-    sync = declare(on_duplicate="replace")
-    sync.apply_async((7, "new"), expires=0.05)
-    take(sync)
-    expired = time.time() + 1.1
-    until(lambda: time.time() > expired, "it has expired")
-    sync.apply_async((7, "retry"), retries=1)
-    run_next(sync)
-    assert ran == ["retry"]
-
-
-def test_failed_publish_keeps_the_older_task(app, declare, ran, monkeypatch):
-    sync = declare(on_duplicate="replace")
-    sync.delay(7, "old")
-    with monkeypatch.context() as broken:
-        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
-        with pytest.raises(ZeroDivisionError):
-            sync.delay(7, "lost")
-    run_next(sync)
-    assert ran == ["old"]
-    assert "sync" not in invoke(app, "ls")[1]
-
-
-def test_older_task_runs_while_the_newer_one_is_not_sent_yet(app, declare, ran, monkeypatch):
-    """A worker may have kept it until its ETA, and the broker may be down."""
-    sync = declare(on_duplicate="replace")
-    sync.delay(7, "old")
-    older = take(sync)
-
-    def fail(*_, **__):
-        run(sync, older)
-        raise OSError("the broker is down")
-
-    with monkeypatch.context() as broken:
-        broken.setattr(type(app), "send_task", fail)
-        for _ in range(2):
-            with pytest.raises(OSError, match="the broker is down"):
-                sync.delay(7, "lost")
-    assert ran[0] == "old"
-
-
-def test_older_task_is_still_replaceable_after_a_failed_publish(app, declare, ran, monkeypatch):
-    sync = declare(on_duplicate="replace")
-    sync.delay(7, "old")
-    with monkeypatch.context() as broken:
-        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
-        with pytest.raises(ZeroDivisionError):
-            sync.delay(7, "lost")
-    sync.delay(7, "new")
-    run_next(sync)
-    run_next(sync)
-    assert ran == ["new"]
-
-
-def test_retry_is_replaced_by_a_newer_call_too(app, declare, ran):
-    """The first run has failed after the second call."""
-    sync = declare(on_duplicate="replace")
-    sync.delay(7, "new")
-    retry = sync.apply_async((7, "old"), retries=1)
-    new, old = take(sync), take(sync)
-    run(sync, old)
-    assert (retry.state, ran) == (states.SUCCESS, [])
-    run(sync, new)
-    run(sync, old)
-    run(sync, old, redelivered=True)
     assert ran == ["new"]
 
 

@@ -7,7 +7,13 @@ import pytest
 from coord_celery import CoordUnavailable, Limit, singleton_task
 from coord_celery.cluster.revoked import record
 
-from tests.coord_celery.queued import dispatch, lock_of, run_next
+from tests.coord_celery.queued import (
+    dispatch,
+    lock_of,
+    run,
+    run_next,
+    take_due,
+)
 
 
 def seen(task, *args, **kwargs):
@@ -15,7 +21,7 @@ def seen(task, *args, **kwargs):
     return status and (status.state, status.task_id)
 
 
-@pytest.mark.parametrize("options", [{}, {"on_duplicate": "replace"}, {"rerun_if_dirty": True}, {"debounce": 30}])
+@pytest.mark.parametrize("options", [{}, {"on_duplicate": "replace"}, {"rerun_if_dirty": True}, {"debounce": 0.001}])
 def test_status_follows_a_call_from_queued_to_finished(app, options):
     limit = Limit("store", limit=1, key="{account[0]}")
 
@@ -29,7 +35,7 @@ def test_status_follows_a_call_from_queued_to_finished(app, options):
     assert seen(sync, account=[7, "north"], full=True) == ("queued", result.id)
     assert seen(sync, (8, "north")) is None
     with app.coord_link.client().lock("/store/7"):
-        run_next(sync)
+        run(sync, take_due(sync))
         status = asyncio.run(sync.coord_status_async((7, "north")))
         assert (status.state, status.task_id) == ("waiting", result.id)
         assert began - timedelta(minutes=1) < status.since <= datetime.now(UTC)

@@ -11,7 +11,7 @@ from coord_celery.running import admission
 
 from coord_core import errors
 from coord_core.client.pending import PendingCalls
-from tests.coord_celery.queued import run_next, take
+from tests.coord_celery.queued import run_next, take_due
 
 
 @pytest.fixture
@@ -56,12 +56,13 @@ OPTIONS = [
     {"on_duplicate": "replace"},
     {"ignore_result": True},
 ]
-DEBOUNCE = {"debounce": 3600}
+DEBOUNCE = {"debounce": 0.001}
 
 
 @pytest.mark.parametrize(
     ("how", "options"), [*itertools.product(CALLS, OPTIONS), ("delay", DEBOUNCE), ("delay_many", DEBOUNCE)], ids=str
 )
+@pytest.mark.usefixtures("_no_pauses")
 def test_error_says_that_the_task_was_not_sent_and_the_next_call_is_sent(declare, lose_answer, options, how):
     sync = declare(on_unavailable=("raise", "retry"), **options)
     lose_answer()
@@ -73,7 +74,7 @@ def test_error_says_that_the_task_was_not_sent_and_the_next_call_is_sent(declare
     assert isinstance(raised.value.__cause__, errors.OutcomeUnknown)
 
     result = CALLS[how](sync, "second")
-    message = take(sync)
+    message = take_due(sync)
     assert (message.headers["id"], message.payload[0]) == (result.id, [7, "second"])
 
 

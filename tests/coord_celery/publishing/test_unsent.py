@@ -2,72 +2,96 @@
 
 import random
 import uuid
+from datetime import UTC, datetime
 
 import pytest
-from celery import Celery
 from coord_celery import CoordUnavailable, Limit, singleton_task
 from coord_celery.cluster.cleanup import cleanup
-from coord_celery.publishing import publish
-from coord_celery.publishing.unsent import is_unsent
+from kombu import Producer
 
 from coord_core import errors
+from coord_core.client.pending import PendingCalls
 from tests.coord_celery.interleavings import Play, Process, end_step, end_steps_at_requests
 from tests.coord_celery.publishing.queue_length import waiting
-from tests.coord_celery.queued import run, run_next, take
+from tests.coord_celery.queued import NOT_KEPT, run, run_all, run_next, take
 
 
 @pytest.fixture
 def failing(app, monkeypatch):
-    """Return a function that makes a call whose publish fails, after `meanwhile` was called."""
-    send_task, hooks = Celery.send_task, {}
+    """Return a function that makes a call whose publish fails, after `meanwhile` was called.  The cluster does not keep it."""
+    publish, hooks = Producer.publish, {}
 
-    def send(app, name, args=None, *more, **options):
-        if args[1] not in hooks:
-            return send_task(app, name, args, *more, **options)
-        hooks.pop(args[1])()
+    def send(producer, body, *more, **options):
+        meanwhile = hooks.pop(options.get("correlation_id"), None)
+        if meanwhile is None:
+            return publish(producer, body, *more, **options)
+        meanwhile()
         raise OSError("the broker is down")
 
-    def failing(task, meanwhile=lambda: None, *, in_batch=False):
-        text = f"unsent {uuid.uuid4()}"
-        hooks[text] = meanwhile
+    def failing(task, meanwhile=lambda: None):
+        task_id = str(uuid.uuid4())
+        hooks[task_id] = meanwhile
         with pytest.raises(OSError, match="the broker is down"):
-            task.delay_many([(8, text), (7, "never reached")]) if in_batch else task.delay(7, text)
+            task.apply_async((7, "unsent"), task_id=task_id, **NOT_KEPT)
 
-    monkeypatch.setattr(Celery, "send_task", send)
+    monkeypatch.setattr(Producer, "publish", send)
     return failing
 
 
-@pytest.mark.parametrize("in_batch", [False, True])
+@pytest.fixture
+def retrying(app, ran):
+    """A replaceable task whose first call has run, and has left its retry in the queue."""
+
+    @singleton_task(app, shared=False, bind=True, unique_on="account", on_duplicate="replace")
+    def sync(self, account, text):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        ran.append(text)
+
+    sync.delay(7, "retry")
+    run_next(sync)
+    return sync
+
+
 @pytest.mark.parametrize("arrives", ["during the publish", "after the failure"])
-def test_retry_runs_if_the_newer_call_is_not_sent(declare, failing, ran, arrives, in_batch):
-    sync = declare(on_duplicate="replace")
-
-    def retry():
-        sync.apply_async((7, "retry"), retries=1)
-        if arrives == "during the publish":
-            run_next(sync)
-
-    failing(sync, retry, in_batch=in_batch)
-    if arrives == "after the failure":
-        run_next(sync)
-    assert (ran, sync.coord_status(7)) == (["retry"], None)
+def test_retry_runs_if_the_newer_call_is_not_sent(retrying, failing, ran, arrives):
+    failing(retrying, lambda: arrives == "during the publish" and run_next(retrying))
+    run_all(retrying)
+    assert (ran, retrying.coord_status(7, "")) == (["retry"], None)
 
 
-def test_retry_runs_if_the_cluster_has_not_answered_the_newer_call(declare, ran, monkeypatch):
-    sync, reserve = declare(on_duplicate="replace"), publish.reserve
+def test_retry_runs_if_the_cluster_has_not_answered_the_newer_call(retrying, ran, monkeypatch):
+    put = PendingCalls.put
 
     def lose_the_response(*args, **options):
-        monkeypatch.setattr(publish, "reserve", reserve)
-        reserve(*args, **options)
-        sync.apply_async((7, "retry"), retries=1)
+        put(*args, **options)
         raise errors.OutcomeUnknown("no answer")
 
     monkeypatch.setattr(cleanup, "put", lambda _, act: act())
-    monkeypatch.setattr(publish, "reserve", lose_the_response)
+    monkeypatch.setattr(PendingCalls, "put", lose_the_response)
     with pytest.raises(CoordUnavailable):
-        sync.delay(7, "unsent")
-    run_next(sync)
+        retrying.delay(7, "unsent")
+    run_all(retrying)
     assert ran == ["retry"]
+
+
+def test_retry_runs_if_the_newer_call_has_expired(retrying, ran):
+    """RabbitMQ drops an expired message, and no worker sees it."""
+    retry = take(retrying)
+    retrying.apply_async((7, "new"), expires=datetime.now(UTC), **NOT_KEPT)
+    take(retrying)
+    run(retrying, retry)
+    run_all(retrying)
+    assert ran == ["retry"]
+
+
+def test_older_call_is_still_replaceable_after_a_failed_publish(declare, failing, ran):
+    sync = declare(on_duplicate="replace")
+    sync.delay(7, "old")
+    failing(sync)
+    sync.delay(7, "new")
+    run_all(sync)
+    assert ran == ["new"]
 
 
 def test_queued_task_runs_however_many_publishes_hang_at_once(declare, failing, ran):
@@ -89,28 +113,6 @@ def test_replaced_task_runs_if_its_successor_is_revoked_and_the_next_call_is_not
     assert ran == ["older"]
 
 
-def test_retry_does_not_replace_a_call_by_way_of_an_unsent_one(declare, failing, ran, monkeypatch):
-    """The cluster is away when the failed publisher wants to give the reservation back."""
-    sync = declare(on_duplicate="replace")
-    sync.delay(7, "sent")
-    monkeypatch.setattr(publish, "restore", lambda *_: None)
-    failing(sync)
-    assert is_unsent(sync.coord_status(7).task_id)
-    sync.apply_async((7, "retry"), retries=1)
-    run_next(sync)
-    assert ran == ["sent"]
-
-
-def test_retry_is_not_dropped_for_a_task_that_has_already_run(declare, failing, ran, monkeypatch):
-    sync = declare(on_duplicate="replace")
-    sync.delay(7, "first")
-    failing(sync, lambda: run_next(sync))
-    monkeypatch.setattr(publish, "is_unsent", lambda _: False)  # only the process whose publish has failed knows that
-    sync.apply_async((7, "retry"), retries=1)
-    run_next(sync)
-    assert ran == ["first", "retry"]
-
-
 class RandomOrder:
     def __init__(self, seed):
         self.choose = random.Random(seed).randrange
@@ -119,7 +121,7 @@ class RandomOrder:
 @pytest.mark.quick(3, more=6)
 @pytest.mark.parametrize("seed", range(150))
 def test_task_and_its_retries_run_whenever_other_calls_fail(app, failing, ran, monkeypatch, seed):
-    """A worker and publishers take turns at each request.  Every third publisher is killed before it can undo anything."""
+    """A worker and publishers take turns at each request."""
     options = [{}, {"scope": "queued"}, {"limits": [Limit("crm", limit=5)]}][seed % 3]
 
     @singleton_task(app, shared=False, bind=True, unique_on="account", on_duplicate="replace", **options)
@@ -139,9 +141,7 @@ def test_task_and_its_retries_run_whenever_other_calls_fail(app, failing, ran, m
         failing(sync, lambda: [end_step("hang") for _ in range(draw.randrange(12))])
 
     sync.delay(7, "sent")
-    restore, draw = publish.restore, random.Random(seed)
-    monkeypatch.setattr(publish, "restore", lambda *args: draw.randrange(3) and restore(*args))
-    monkeypatch.setattr(publish, "is_unsent", lambda _: False)
+    draw = random.Random(seed)
     end_steps_at_requests(monkeypatch)
     played = Play(RandomOrder(seed), switches=1_000)
     played.add(Process("worker", work))

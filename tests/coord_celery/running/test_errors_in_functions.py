@@ -2,16 +2,23 @@
 
 import time
 from datetime import datetime
+from unittest import mock
 
 import pytest
 from celery import states
 from celery.exceptions import Ignore
 from coord_celery import Limit, limited_task, singleton_task
-from coord_celery.messages.headers import Reservation
 from pydantic import BaseModel
 
 from coord_core.errors import Unavailable
-from tests.coord_celery.queued import dispatch, parked, run, run_next, take
+from tests.coord_celery.queued import (
+    dispatch,
+    parked,
+    run,
+    run_all,
+    run_next,
+    take,
+)
 
 GATE = Limit("gate", limit=1)
 
@@ -133,7 +140,7 @@ def test_requeued_call_never_runs_after_the_call_that_has_replaced_it(declare, p
     requeued = take(task)
     plans.error = None
     task.delay(1)
-    run_next(task)
+    run_all(task)
     run(task, requeued)
     assert ran == [(1, 0)]
 
@@ -142,7 +149,8 @@ def test_replaceable_call_that_had_started_in_a_killed_worker_is_not_lost(app, d
     task = declare("key of a singleton", autoretry_for=(OSError,), on_duplicate="replace")
     after_a_wait(task)
     message = take(task)
-    assert app.coord_link.client().value(Reservation.from_headers(message.headers).path).delete()  # as its start has done
+    with mock.patch("coord_celery.running.interruptions.call_body", side_effect=SystemExit), pytest.raises(SystemExit):
+        run(task, message)
     plans.error = ConnectionError()
     run(task, message, redelivered=True)
     plans.error = None

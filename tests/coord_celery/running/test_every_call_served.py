@@ -24,7 +24,18 @@ from coord_celery.reservations.reservation import reserve
 from coord_core import errors
 from coord_core.client.jobs import Jobs
 from tests.coord_celery.publishing.queue_length import waiting
-from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, worker_request
+from tests.coord_celery.queued import (
+    NOT_KEPT,
+    dispatch,
+    lock_of,
+    parked,
+    pending_of,
+    run,
+    run_next,
+    take,
+    take_due,
+    worker_request,
+)
 from tests.support.waiting import until
 
 
@@ -144,6 +155,7 @@ def test_duplicate_of_a_call_whose_publish_fails_reports_the_failure(app, declar
     sync, duplicates = declare(), []
 
     def fail(*_, **__):
+        monkeypatch.undo()
         duplicates.append(sync.delay(7))
         raise OSError("the broker is down")
 
@@ -151,6 +163,7 @@ def test_duplicate_of_a_call_whose_publish_fails_reports_the_failure(app, declar
     with pytest.raises(OSError, match="the broker is down"):
         sync.delay(7)
     assert "was not sent" in str(duplicates[0].get(timeout=60, interval=0.01, propagate=False))
+    assert pending_of(app) == []
 
 
 def test_call_is_sent_although_an_unconfirmed_reservation_is_not_deleted_yet(app, declare, monkeypatch):
@@ -173,7 +186,7 @@ def test_retry_runs_despite_late_cleanup_of_the_first_attempts_reservation(app, 
         reserve(*args, **options)
         raise errors.OutcomeUnknown("no answer")
 
-    @singleton_task(app, bind=True, shared=False, on_duplicate="replace", on_unavailable=("send", "retry"))
+    @singleton_task(app, bind=True, shared=False, on_duplicate="raise", on_unavailable=("send", "retry"))
     def sync(self):
         if not self.request.retries:
             raise self.retry(countdown=0)
@@ -362,24 +375,9 @@ def test_task_that_waited_for_its_lock_is_republished_without_broker_expiry(app,
 # --- on_duplicate="replace" ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick(1)
-@pytest.mark.parametrize("scope", ["both", "queued"])
-@pytest.mark.parametrize("backlog", [2, 5])
-def test_replaced_calls_run_from_time_to_time_behind_a_backlog(declare, ran, backlog, scope):
-    sync = declare(on_duplicate="replace", scope=scope)
-    for number in range(6 * backlog):
-        sync.delay(7, number)
-        if number >= backlog:
-            run_next(sync)
-    assert 2 <= len(ran) <= 4, "about once in two backlogs"
-    for _ in range(backlog):
-        run_next(sync)
-    assert (ran, ran[-1]) == (sorted(ran), 6 * backlog - 1)
-
-
 def test_only_the_newest_call_with_the_same_task_id_runs(declare, ran):
     sync, same = declare(on_duplicate="replace"), str(uuid.uuid4())
-    results = [sync.apply_async((7, text), task_id=same) for text in "abc"]
+    results = [sync.apply_async((7, text), task_id=same, **NOT_KEPT) for text in "abc"]
     states_seen = [run_next(sync) and sync.backend.get_state(same) for _ in results]
     assert (ran, states_seen, results[0].get(timeout=60)) == (["c"], [states.PENDING, states.PENDING, states.SUCCESS], "c")
 
@@ -407,26 +405,17 @@ def test_eager_and_direct_calls_compute_the_same_key_as_a_worker(app, key):
     assert work((7, "north")) == work.apply([(7, "north")]).result == result.result == "[7, 'north']"
 
 
-def test_replaced_retry_runs_if_the_newer_call_is_revoked(app, declare, ran):
-    sync = declare(on_duplicate="replace")
-    newer = sync.delay(7, "newer")
-    sync.apply_async((7, "retry"), retries=1)
-    newer.revoke()
-    discard(sync, take(sync))
-    run_next(sync)
-    assert ran == ["retry"]
-
-
 def test_replaced_calls_do_not_run_while_the_newest_is_not_due(declare, ran):
     sync = declare(on_duplicate="replace")
-    sync.apply_async((7, 0), countdown=600)
+    sync.apply_async((7, 0), countdown=600, **NOT_KEPT)
     for number in range(1, 6):
-        sync.apply_async((7, number), countdown=600)
+        sync.apply_async((7, number), countdown=600, **NOT_KEPT)
         run_next(sync)
     assert ran == []
 
 
 @pytest.mark.parametrize("fate", ["revoked", "discarded", "expired", "may expire"])
+@pytest.mark.usefixtures("_no_pauses")
 def test_replaced_call_runs_if_the_newest_one_is_revoked_or_may_expire(app, declare, ran, fate):
     sync = declare(on_duplicate="replace")
     sync.delay(7, "older")
@@ -435,22 +424,22 @@ def test_replaced_call_runs_if_the_newest_one_is_revoked_or_may_expire(app, decl
     if fate == "revoked":
         newest.revoke()
     if fate == "discarded":
-        discard(sync, take(sync))
-        reservation = app.coord_link.client().value(older.headers["coord_reservation"].partition(" ")[2])
-        until(lambda: b"abandoned" in reservation.get().value, "the worker has given up the key")
+        discard(sync, take_due(sync))
+        until(lambda: len(pending_of(app)) == 1, "the worker has deleted the pending call")
     run(sync, older)
     assert ran == ["older"]
 
 
 @pytest.mark.quick(1, more=5)
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.usefixtures("_no_pauses")
 def test_replaced_calls_never_run_after_a_newer_one_and_the_last_one_runs(app, declare, ran, seed):
     """Workers get the messages in any order."""
     sync, draw = declare(on_duplicate="replace"), random.Random(seed)
     messages = []
     for number in range(10):
         sync.delay(7, number)
-        messages.append(take(sync))
+        messages.append(take_due(sync))
         while messages and draw.random() < (1 if number == 9 else 0.45):
             run(sync, messages.pop(draw.randrange(min(3, len(messages)))))
     assert (ran, ran[-1]) == (sorted(ran), 9)

@@ -15,15 +15,28 @@ from coord_celery.waiting.parking import end_waits
 
 from coord_core import DistributedValue, connect, errors
 from coord_core.client.jobs import Jobs
-from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
+from tests.coord_celery.queued import (
+    NOT_KEPT,
+    dispatch,
+    lock_of,
+    parked,
+    pending_of,
+    run,
+    run_all,
+    run_next,
+    take,
+    take_due,
+)
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("_no_pauses")
 
 DAY_S = 86400
 
 
 def message_of(task, text, **options):
     task.apply_async((7, text), **options)
-    return take(task)
+    return take_due(task)
 
 
 def interrupt(task, message, monkeypatch):
@@ -41,23 +54,13 @@ def fail_with(error):
     return fail
 
 
-def records(app):
-    return app.coord_link.client().list_locks("/celery/replaced/", kinds=("value",)).rows
-
-
-def expire_records(app):
-    """An hour has passed since the last start."""
-    for row in records(app):
-        app.coord_link.client().value(row.path[row.path.index("/celery/") :]).delete()
-
-
 @pytest.fixture
 def record_ttls(monkeypatch):
-    """The TTLs with which records of replaced or revoked calls were written, in days."""
+    """The TTLs with which records of revoked calls were written, in days."""
     ttls, write = [], DistributedValue.compare_and_set
 
     def listen(value, *args, **options):
-        if "/celery/replaced/" in value.path or "/celery/revoked/" in value.path:
+        if "/celery/revoked/" in value.path:
             ttls.append(round(options["ttl"] / DAY_S))
         return write(value, *args, **options)
 
@@ -73,8 +76,8 @@ def record_ttls(monkeypatch):
 )
 def test_replaced_calls_do_not_run_when_they_are_redelivered(app, declare, ran, options):
     sync = declare(on_duplicate="replace", **options)
-    older = [message_of(sync, "retry", retries=1), message_of(sync, "old", countdown=600)]
-    older.append(message_of(sync, "late retry", retries=2, headers=own_headers(older[0].headers)))
+    older = [message_of(sync, "first"), message_of(sync, "old", countdown=600, **NOT_KEPT)]
+    older.append(message_of(sync, "late retry", retries=1, headers=own_headers(older[0].headers)))
     older.append(message_of(sync, "prefetched"))
     run(sync, message_of(sync, "new"))
     run(sync, message_of(sync, "replaces nothing"))
@@ -97,18 +100,6 @@ def test_replaced_call_does_not_run_after_a_requeue(declare, ran, monkeypatch):
     assert ran == ["new"]
 
 
-@pytest.mark.parametrize("delivery", [{"redelivered": True}, {"held": 1800}], ids=str)
-def test_replaced_call_that_has_waited_does_not_run_after_an_earlier_release_has_started_the_newer_one(app, declare, ran, delivery):
-    sync = declare(on_duplicate="replace")
-    with lock_of(sync, 7):
-        run(sync, message_of(sync, "old"), **delivery)
-    with mock.patch("coord_celery.reservations.newest_call.record"):
-        run(sync, message_of(sync, "new"))
-    dispatch(app)
-    run_next(sync)
-    assert ran == ["new"]
-
-
 @pytest.fixture
 def flaky(app, ran):
     """A replaceable task that retries once, unless its text is "later".  With the text "schedules", it makes that call first."""
@@ -126,13 +117,12 @@ def flaky(app, ran):
 
 def test_retry_is_replaced_by_a_newer_call_that_is_due_later(flaky, ran):
     run(flaky, message_of(flaky, "schedules"))
-    later, retry = take(flaky), take(flaky)
-    run(flaky, retry), run(flaky, later)
-    assert ran == ["later"]
+    run_all(flaky)
+    assert (ran, pending_of(flaky.app)) == ([], ["delayed"])
 
 
 def test_retry_of_a_step_and_a_call_that_is_due_later_both_run(app, flaky, ran):
-    later = message_of(flaky, "later", countdown=600)
+    later = message_of(flaky, "later", countdown=600, **NOT_KEPT)
     (flaky.si(7, "step") | app.signature("next")).delay()
     run_next(flaky), run_next(flaky), run(flaky, later)
     assert ran == ["step", "later"]
@@ -193,8 +183,7 @@ def test_interrupted_call_runs_again_after_a_holder_that_is_no_newer_call(app, d
     interrupt(sync, old, monkeypatch)
     new = message_of(sync, "new")
     interrupt(sync, new, monkeypatch)
-    expire_records(app)
-    with connect(app.conf.coord_url) as program:
+    with connect(app.conf.coord_url, namespace=app.conf.coord_namespace) as program:
         if holder == "another program":
             lock = program.lock(sync.coord_options.rules.gate_path(sync.name, sync.coord_key((7,), {})), label="backup")
         else:
@@ -207,20 +196,15 @@ def test_interrupted_call_runs_again_after_a_holder_that_is_no_newer_call(app, d
     assert ran[-1] == "new"
 
 
-def test_newest_of_several_interrupted_calls_runs_last(app, declare, ran, monkeypatch):
+def test_only_the_newest_of_several_interrupted_calls_runs_again(declare, ran, monkeypatch):
     sync = declare(on_duplicate="replace", acks_late=True)
     messages = []
     for text in "abc":
         messages.append(message_of(sync, text))
         interrupt(sync, messages[-1], monkeypatch)
-    expire_records(app)
-    with lock_of(sync, 7, label=run(sync, messages[0], redelivered=True)):
-        for message in messages[1:]:
-            run(sync, message, redelivered=True)
-    while parked(app):
-        dispatch(app)
-        run_next(sync)
-    assert ran == ["a", "c"]
+    for message in messages:
+        run(sync, message, redelivered=True)
+    assert ran == ["c"]
 
 
 @pytest.mark.parametrize("is_overtaken", [False, True])
@@ -270,10 +254,10 @@ def test_interrupted_call_runs_again_if_the_newer_one_will_not_run(app, declare,
         expired = time.time() + 0.01
         until(lambda: time.time() > expired, "it has expired")
     else:
-        monkeypatch.setattr(type(app), "send_task", fail_with(ConnectionError()))
-        with pytest.raises(ConnectionError):
+        with mock.patch("kombu.Producer.publish", side_effect=ConnectionError), pytest.raises(ConnectionError):
             sync.delay(7, "new")
     run(sync, old, redelivered=True)
+    run_all(sync)
     assert ran == ["old"]
 
 
@@ -293,35 +277,9 @@ def test_replaced_call_runs_if_the_newer_one_is_revoked_while_it_waits(app, decl
     sync = declare(on_duplicate="replace")
     old = message_of(sync, "old")
     with lock_of(sync, 7):
-        app.control.revoke(run(sync, message_of(sync, "new")))
+        sync.delay(7, "new").revoke()
     run(sync, old, redelivered=True)
     assert ran == ["old"]
-
-
-def test_call_that_has_replaced_nothing_leaves_a_record_only_for_an_hour(app, declare, record_ttls):
-    sync = declare(on_duplicate="replace")
-    for text in "ab":
-        run(sync, message_of(sync, text))
-    assert (len(records(app)), record_ttls) == (1, [0, 0])
-
-
-def test_record_lasts_as_long_as_the_reservation_of_any_replaced_call_would(declare, record_ttls):
-    sync = declare(on_duplicate="replace")
-    for countdowns in ([0], [6 * DAY_S, 0], [0]):
-        for countdown in countdowns:
-            message_of(sync, "old", countdown=countdown)
-        run(sync, message_of(sync, "new"))
-    assert record_ttls == [1, 7, 7]
-
-
-def test_newest_call_runs_with_a_warning_if_the_cluster_has_no_room_for_the_record(declare, ran, monkeypatch, caplog):
-    sync = declare(on_duplicate="replace")
-    message_of(sync, "old")
-    new = message_of(sync, "new")
-    monkeypatch.setattr(DistributedValue, "compare_and_set", fail_with(errors.LimitExceeded("too many values")))
-    run(sync, new)
-    assert ran == ["new"]
-    assert "too many values" in caplog.text
 
 
 @pytest.mark.quick(2, more=20)
@@ -331,7 +289,7 @@ def test_calls_run_in_order_and_the_last_one_runs_whichever_are_redelivered(decl
     sync = declare(on_duplicate="replace", scope=draw.choice(["both", "queued"]), acks_late=draw.random() < 0.5)
     messages, headers = [], []
     for number in range(12):
-        messages.append(message_of(sync, number, countdown=draw.choice([None, 600])))
+        messages.append(message_of(sync, number, **draw.choice([{}, {"countdown": 600, **NOT_KEPT}])))
         headers.append(own_headers(messages[-1].headers))
         if ran and draw.random() < 0.2:
             messages.append(message_of(sync, ran[-1], retries=1, headers=headers[ran[-1]]))
@@ -344,7 +302,7 @@ def test_calls_run_in_order_and_the_last_one_runs_whichever_are_redelivered(decl
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"on_duplicate": "replace"}, {"scope": "queued"}, {"scope": "running"}, {"debounce": 30}], ids=str
+    "options", [{}, {"on_duplicate": "replace"}, {"scope": "queued"}, {"scope": "running"}, {"debounce": 0.001}], ids=str
 )
 @pytest.mark.parametrize("terminate", [False, True])
 def test_revoked_call_does_not_run_when_it_is_redelivered(app, declare, ran, options, terminate):

@@ -14,7 +14,15 @@ from coord_celery.pool.shared_state import StopCause
 from coord_celery.running import repeats
 from coord_celery.running.runner import own_run
 
-from tests.coord_celery.queued import dispatch, lock_of, parked, take, tracer_of
+from tests.coord_celery.queued import (
+    dispatch,
+    lock_of,
+    parked,
+    send_pending,
+    take,
+    take_due,
+    tracer_of,
+)
 from tests.support.waiting import until
 
 LOST = StopCause.SESSION_NOT_RENEWED
@@ -47,7 +55,7 @@ class Bench:
 
     def handle(self, message=None, *, redelivered=False, report=True):
         """Handle a message as the pool `solo` does.  Unless `report`, return a function that reports its end."""
-        message = message or take(self.task)
+        message = message or take_due(self.task)
         message.delivery_info = {**message.delivery_info, "redelivered": redelivered}
         on_reject = lambda _logger, _errors, requeue: self.requeued.append(requeue)  # noqa: E731
         request = symbol_by_name(self.task.Request)(message, app=self.app, task=self.task, on_reject=on_reject)
@@ -64,8 +72,10 @@ class Bench:
             return connection.SimpleQueue(self.app.amqp.queues[self.app.conf.task_default_queue]).qsize()
 
     def handle_all(self):
+        send_pending(self.app)
         while self.queued():
             self.handle()
+            send_pending(self.app)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +104,7 @@ def test_calls_are_duplicates_if_one_run_stands_for_another_call(options, expect
         {"autoretry_for": (Exception,)},
         {"cooldown": 3600},
         {"on_duplicate": "replace"},
-        {"debounce": 1},
+        {"debounce": 0.001},
     ],
     ids=str,
 )
@@ -167,11 +177,11 @@ def test_task_that_has_waited_is_repeated(app):
     assert (result.get(timeout=1), parked(app)) == ("a", 0)
 
 
-@pytest.mark.parametrize("options", [{}, {"on_duplicate": "replace"}, {"debounce": 1}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"on_duplicate": "replace"}, {"debounce": 0.001}], ids=str)
 def test_task_that_was_recorded_at_its_start_is_repeated(app, options):
     bench = Bench(app, until="start", limits=[Limit("database", limit=1)], **options)
     result = bench.task.delay(7, "a")
-    message = take(bench.task)
+    message = take_due(bench.task)
     bench.handle(message, redelivered=True)
     bench.handle(message, redelivered=True)
     bench.handle_all()
@@ -201,7 +211,7 @@ def test_task_that_has_published_its_retry_is_not_repeated(app):
 
 
 @pytest.mark.parametrize("newer_runs_first", [False, True])
-@pytest.mark.parametrize(("options", "outcome"), [({"on_duplicate": "replace"}, None), ({"debounce": 1}, "new")], ids=str)
+@pytest.mark.parametrize(("options", "outcome"), [({"on_duplicate": "replace"}, None), ({"debounce": 0.001}, "new")], ids=str)
 def test_repeat_does_not_start_after_a_newer_call(app, options, outcome, newer_runs_first):
     bench = Bench(app, **options)
     old = bench.task.delay(7, "old")

@@ -18,7 +18,15 @@ from coord_celery.cluster import revoked
 
 from coord_core import DistributedValue, errors
 from coord_core.client.jobs import Jobs
-from tests.coord_celery.queued import dispatch, lock_of, request_of, run, take, tracer_of
+from tests.coord_celery.queued import (
+    dispatch,
+    lock_of,
+    request_of,
+    run,
+    take,
+    take_due,
+    tracer_of,
+)
 
 KINDS = {
     "singleton": (singleton_task, {}),
@@ -26,7 +34,7 @@ KINDS = {
     "scope=queued": (singleton_task, {"scope": "queued"}),
     "skip": (singleton_task, {"on_conflict": "skip"}),
     "replace": (singleton_task, {"on_duplicate": "replace"}),
-    "debounce": (singleton_task, {"debounce": 30}),
+    "debounce": (singleton_task, {"debounce": 0.001}),
     "shared limit": (singleton_task, {"limits": [Limit("crm", limit=5)]}),
     "limit": (limited_task, {"limit": 1}),
     "rate": (limited_task, {"rate_limit": "1/h"}),
@@ -73,15 +81,17 @@ def test_revoked_call_does_not_run_after_a_worker_has_kept_it(declare_kind, ran,
     """The next call runs at once, so the revoked one has used no rate."""
     sync = declare_kind(*KINDS[kind])
     options = {
-        "countdown": {"countdown": 1},
+        "countdown": {"countdown": 0.01},
         "eta": {"eta": datetime.now(UTC)},
-        "retry": {"countdown": 1, "retries": 1},
+        "retry": {"countdown": 0.01, "retries": 1},
         "prefetched": {},
     }
-    sync.apply_async((7, "cancelled"), **options[wait]).revoke()
-    assert is_reported_as_revoked(sync, take(sync), held=4 * 3600 if wait == "prefetched" else 0)
+    result = sync.apply_async((7, "cancelled"), **options[wait])
+    message = take_due(sync)
+    result.revoke()
+    assert is_reported_as_revoked(sync, message, held=4 * 3600 if wait == "prefetched" else 0)
     sync.delay(7, "wanted")
-    run(sync, take(sync))
+    run(sync, take_due(sync))
     assert ran == ["wanted"]
 
 

@@ -15,7 +15,15 @@ from coord_celery.bootsteps import CoordStep
 from coord_celery.definition.limit import starts_a_second
 from coord_celery.waiting.parking import parking_path
 
-from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
+from tests.coord_celery.queued import (
+    dispatch,
+    lock_of,
+    parked,
+    run,
+    run_next,
+    take,
+    take_due,
+)
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
@@ -218,12 +226,12 @@ def test_task_that_waits_for_one_limit_does_not_block_the_other(make, client, ra
     assert not parked(both.app)
 
 
-@pytest.mark.parametrize("options", [{"on_duplicate": "replace"}, {"debounce": 1}])
+@pytest.mark.parametrize("options", [{"on_duplicate": "replace"}, {"debounce": 0.001}])
 def test_task_that_can_be_replaced_keeps_its_place_among_other_tasks(app, make, client, options):
     pull = make(singleton_task, "pull", limits=[REPOSITORY], **options)
     with client.lock(REPOSITORY.path("shop")):
         pull.delay("shop")
-        run_next(pull)
+        run(pull, take_due(pull))
         lot = client.parking(parking_path(app))
         assert [piece.expires_in for key in lot.info().keys for piece in lot.waiting(key.key)] == [None]
 

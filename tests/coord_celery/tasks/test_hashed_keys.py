@@ -7,9 +7,18 @@ from celery import states
 from coord_celery import DuplicateTask, Limit, SingletonTask, limited_task, singleton_task, singleton_workflow
 from coord_celery.commands.queue import keys_of
 from coord_celery.definition.hashed_keys import hashed
+from coord_celery.pending.stored import pending_calls
 from coord_celery.waiting.parking import parking_path
 
-from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
+from tests.coord_celery.queued import (
+    dispatch,
+    lock_of,
+    parked,
+    run,
+    run_all,
+    run_next,
+    take_due,
+)
 
 SECRET = "sk_live_4711"
 HMAC_KEY = "k" * 32
@@ -33,7 +42,7 @@ KINDS = {
     "format": (singleton_task, {"key": "key-{api_key}", "on_conflict": "skip"}),
     "function": (singleton_task, {"key": lambda user, api_key: api_key, "on_conflict": "join"}),
     "class": (singleton_task, {"base": OwnKey}),
-    "debounce": (singleton_task, {"debounce": 3600}),
+    "debounce": (singleton_task, {"debounce": 0.001}),
     "replace": (singleton_task, {"on_duplicate": "replace", "cooldown": 3600}),
     "limited": (limited_task, {"limit": 1, "rate_limit": "1/d", "key": "{api_key}"}),
     "limits": (limited_task, {"limits": [ACCOUNT]}),
@@ -51,6 +60,7 @@ def test_argument_is_shown_only_without_the_setting(app, caplog, decorator, opti
     def look():
         lot = client.parking(parking_path(app)).info()
         shown.extend([client.list_locks("/").rows, lot and lot.keys, keys_of(app)])
+        shown.extend(key.path for key in pending_calls(client).keys("/celery"))
 
     @decorator(app, shared=False, bind=True, **options)
     def task(self, user, api_key):
@@ -63,7 +73,7 @@ def test_argument_is_shown_only_without_the_setting(app, caplog, decorator, opti
 
     first = task.delay("anna", SECRET)
     look()
-    message = take(task)
+    message = take_due(task)
     shown.append({name: value for name, value in message.headers.items() if name.startswith("coord_")})
     if options.get("on_duplicate") == "raise":
         with pytest.raises(DuplicateTask) as raised:
@@ -103,7 +113,7 @@ def test_other_program_excludes_a_task_by_the_path_of_its_limit(app):
     assert result.state == "WAITING"
 
 
-@pytest.mark.parametrize("options", [{}, {"on_duplicate": "replace"}, {"debounce": 3600}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"on_duplicate": "replace"}, {"debounce": 0.001}], ids=str)
 @pytest.mark.parametrize("before", [False, True])
 def test_task_runs_and_frees_its_key_if_its_publisher_has_another_setting(app, declare, ran, options, before):
     sync = declare(**options)
@@ -111,7 +121,7 @@ def test_task_runs_and_frees_its_key_if_its_publisher_has_another_setting(app, d
         app.conf.coord_hash_keys = before
         sync.delay(7, text)
         app.conf.coord_hash_keys = not before
-        run_next(sync)
+        run_all(sync)
     assert (ran, keys_of(app)) == (["first", "second"], [])
 
 

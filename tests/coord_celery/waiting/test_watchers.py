@@ -17,7 +17,17 @@ from coord_celery.messages.headers import ENTRY_HEADER
 from coord_celery.waiting.parking import WAITING
 
 from coord_core import errors
-from tests.coord_celery.queued import dispatch, lock_of, request_of, run, run_next, take, tracer_of
+from tests.coord_celery.queued import (
+    dispatch,
+    lock_of,
+    request_of,
+    run,
+    run_all,
+    run_next,
+    send_pending,
+    take,
+    tracer_of,
+)
 
 TOO_LARGE = os.urandom(400_000).hex()
 
@@ -132,9 +142,11 @@ def test_copy_that_is_sent_back_leaves_the_result_of_the_run(app, declare, seen)
 
 
 def test_replaced_call_of_a_debounced_task_reports_nothing(declare, seen):
-    sync = declare(debounce=3600)
-    sync.delay(7, "old"), sync.delay(7, "new")
-    run_next(sync), run_next(sync)
+    sync = declare(debounce=0.001)
+    sync.delay(7, "old")
+    send_pending(sync.app)
+    sync.delay(7, "new")
+    assert run_all(sync) == 2
     assert seen == [("task_success", 0, None)]
 
 

@@ -7,6 +7,7 @@ from celery import chord, states
 from coord_celery import singleton_workflow
 
 from tests.coord_celery.conftest import on_both_brokers
+from tests.coord_celery.queued import pending_of
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
@@ -38,8 +39,10 @@ def task_ids_of_runs(shop, name):
 @on_both_brokers
 def test_prefetched_call_does_not_run_after_the_call_that_has_replaced_it(shop):
     worker, shut_down = start_busy_worker(shop)
-    older = [shop.task("newest").apply_async(("price",), countdown=countdown) for countdown in (1, None)]
-    wait_received(worker, *(each.id for each in older))
+    older = []
+    for countdown in (1, None):
+        older.append(shop.task("newest").apply_async(("price",), countdown=countdown))
+        wait_received(worker, older[-1].id)
 
     queue = shop.environment["SHOP_QUEUE"]
     shop.start_worker("-c", "1", "-Q", f"{queue},{queue}-new")
@@ -75,7 +78,7 @@ def test_interrupted_call_does_not_run_after_the_newer_one_that_has_started_in_a
     shop.run_of(old.id)
     shop.start_worker("-c", "2")
     new = shop.task("newest").delay("price", gate)
-    shop.wait_parked(new)
+    until(lambda: pending_of(shop.app) == ["locked"], "it waits")
     worker.process.send_signal(signal.SIGQUIT)
     worker.process.wait(60)
     shop.run_of(new.id)
