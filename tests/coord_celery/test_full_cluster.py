@@ -21,15 +21,7 @@ from coord_celery.throttled_log import ThrottledLog
 from coord_core import DistributedValue, errors
 from coord_core.config import StorageConfig
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.queued import (
-    dispatch,
-    lock_of,
-    run,
-    run_all,
-    run_next,
-    send_pending,
-    take_due,
-)
+from tests.coord_celery.queued import dispatch, lock_of, run, run_all, run_next, send_pending, take_due
 from tests.server.conftest import nodes
 from tests.support.access_cluster import Cluster
 from tests.support.small_disk import MIB, SmallDisk

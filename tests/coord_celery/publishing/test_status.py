@@ -7,13 +7,7 @@ import pytest
 from coord_celery import CoordUnavailable, Limit, singleton_task
 from coord_celery.cluster.revoked import record
 
-from tests.coord_celery.queued import (
-    dispatch,
-    lock_of,
-    run,
-    run_next,
-    take_due,
-)
+from tests.coord_celery.queued import dispatch, lock_of, run, run_next, take_due
 
 
 def seen(task, *args, **kwargs):

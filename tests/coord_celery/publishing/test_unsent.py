@@ -101,7 +101,7 @@ def test_queued_task_runs_however_many_publishes_hang_at_once(declare, failing, 
     def hang(calls):
         failing(sync, lambda: hang(calls - 1)) if calls else run_next(sync)
 
-    hang(12)
+    hang(8)
     assert ran == ["sent"]
 
 

@@ -11,14 +11,7 @@ from coord_celery import Limit, limited_task, singleton_task
 from pydantic import BaseModel
 
 from coord_core.errors import Unavailable
-from tests.coord_celery.queued import (
-    dispatch,
-    parked,
-    run,
-    run_all,
-    run_next,
-    take,
-)
+from tests.coord_celery.queued import dispatch, parked, run, run_all, run_next, take
 
 GATE = Limit("gate", limit=1)
 
@@ -146,7 +139,7 @@ def test_requeued_call_never_runs_after_the_call_that_has_replaced_it(declare, p
 
 
 def test_replaceable_call_that_had_started_in_a_killed_worker_is_not_lost(app, declare, plans, ran):
-    task = declare("key of a singleton", autoretry_for=(OSError,), on_duplicate="replace")
+    task = declare("key of a singleton", autoretry_for=(OSError,), on_duplicate="replace", acks_late=True)
     after_a_wait(task)
     message = take(task)
     with mock.patch("coord_celery.running.interruptions.call_body", side_effect=SystemExit), pytest.raises(SystemExit):

@@ -24,18 +24,7 @@ from coord_celery.reservations.reservation import reserve
 from coord_core import errors
 from coord_core.client.jobs import Jobs
 from tests.coord_celery.publishing.queue_length import waiting
-from tests.coord_celery.queued import (
-    NOT_KEPT,
-    dispatch,
-    lock_of,
-    parked,
-    pending_of,
-    run,
-    run_next,
-    take,
-    take_due,
-    worker_request,
-)
+from tests.coord_celery.queued import NOT_KEPT, dispatch, lock_of, parked, pending_of, run, run_next, take, take_due, worker_request
 from tests.support.waiting import until
 
 
@@ -186,7 +175,7 @@ def test_retry_runs_despite_late_cleanup_of_the_first_attempts_reservation(app, 
         reserve(*args, **options)
         raise errors.OutcomeUnknown("no answer")
 
-    @singleton_task(app, bind=True, shared=False, on_duplicate="raise", on_unavailable=("send", "retry"))
+    @singleton_task(app, bind=True, shared=False, scope="queued", on_unavailable=("send", "retry"))
     def sync(self):
         if not self.request.retries:
             raise self.retry(countdown=0)

@@ -15,18 +15,7 @@ from coord_celery.waiting.parking import end_waits
 
 from coord_core import DistributedValue, connect, errors
 from coord_core.client.jobs import Jobs
-from tests.coord_celery.queued import (
-    NOT_KEPT,
-    dispatch,
-    lock_of,
-    parked,
-    pending_of,
-    run,
-    run_all,
-    run_next,
-    take,
-    take_due,
-)
+from tests.coord_celery.queued import NOT_KEPT, dispatch, lock_of, parked, pending_of, run, run_all, run_next, take, take_due
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("_no_pauses")

@@ -14,15 +14,7 @@ from coord_celery.pool.shared_state import StopCause
 from coord_celery.running import repeats
 from coord_celery.running.runner import own_run
 
-from tests.coord_celery.queued import (
-    dispatch,
-    lock_of,
-    parked,
-    send_pending,
-    take,
-    take_due,
-    tracer_of,
-)
+from tests.coord_celery.queued import dispatch, lock_of, parked, send_pending, take, take_due, tracer_of
 from tests.support.waiting import until
 
 LOST = StopCause.SESSION_NOT_RENEWED
@@ -222,8 +214,10 @@ def test_repeat_does_not_start_after_a_newer_call(app, options, outcome, newer_r
         bench.handle()
     bench.handle(repeat)
     bench.handle_all()
-    assert [text for text, _ in bench.started] == ["old", "new"]
-    assert old.get(timeout=1) == outcome
+    if "debounce" in options and not newer_runs_first:  # the next window replaces nothing before it starts
+        assert ([text for text, _ in bench.started], old.get(timeout=1)) == (["old", "old", "new"], "old")
+    else:
+        assert ([text for text, _ in bench.started], old.get(timeout=1)) == (["old", "new"], outcome)
 
 
 @pytest.mark.parametrize("acks_late", [False, True])

@@ -18,15 +18,7 @@ from coord_celery.cluster import revoked
 
 from coord_core import DistributedValue, errors
 from coord_core.client.jobs import Jobs
-from tests.coord_celery.queued import (
-    dispatch,
-    lock_of,
-    request_of,
-    run,
-    take,
-    take_due,
-    tracer_of,
-)
+from tests.coord_celery.queued import dispatch, lock_of, request_of, run, run_all, take, take_due, tracer_of
 
 KINDS = {
     "singleton": (singleton_task, {}),
@@ -91,7 +83,7 @@ def test_revoked_call_does_not_run_after_a_worker_has_kept_it(declare_kind, ran,
     result.revoke()
     assert is_reported_as_revoked(sync, message, held=4 * 3600 if wait == "prefetched" else 0)
     sync.delay(7, "wanted")
-    run(sync, take_due(sync))
+    run_all(sync)
     assert ran == ["wanted"]
 
 

@@ -15,15 +15,7 @@ from coord_celery.bootsteps import CoordStep
 from coord_celery.definition.limit import starts_a_second
 from coord_celery.waiting.parking import parking_path
 
-from tests.coord_celery.queued import (
-    dispatch,
-    lock_of,
-    parked,
-    run,
-    run_next,
-    take,
-    take_due,
-)
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, take_due
 from tests.support.tiers import slow
 from tests.support.waiting import until
 

@@ -10,15 +10,7 @@ from coord_celery.definition.hashed_keys import hashed
 from coord_celery.pending.stored import pending_calls
 from coord_celery.waiting.parking import parking_path
 
-from tests.coord_celery.queued import (
-    dispatch,
-    lock_of,
-    parked,
-    run,
-    run_all,
-    run_next,
-    take_due,
-)
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_all, run_next, take_due
 
 SECRET = "sk_live_4711"
 HMAC_KEY = "k" * 32

@@ -17,17 +17,7 @@ from coord_celery.messages.headers import ENTRY_HEADER
 from coord_celery.waiting.parking import WAITING
 
 from coord_core import errors
-from tests.coord_celery.queued import (
-    dispatch,
-    lock_of,
-    request_of,
-    run,
-    run_all,
-    run_next,
-    send_pending,
-    take,
-    tracer_of,
-)
+from tests.coord_celery.queued import dispatch, lock_of, request_of, run, run_all, run_next, send_pending, take, tracer_of
 
 TOO_LARGE = os.urandom(400_000).hex()
 
