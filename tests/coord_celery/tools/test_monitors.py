@@ -193,9 +193,10 @@ def test_opentelemetry_has_one_more_span_for_a_waiting_task_in_the_same_trace(de
         return [span["attributes"]["celery.state"] for span in sorted(spans("run", call), key=lambda span: span["start_time"])]
 
     until(lambda: states("running") == ["SUCCESS"] and states("waiting") == ["IGNORED", "SUCCESS"], "the spans of the runs end")
+    until(lambda: states("debounced") == ["SUCCESS"], "the span of the debounced run ends")
     (caller,) = [span for span in records(depot, "span") if span["name"] == "caller"]
     sent = [span["name"] for span in records(depot, "span") if span["parent_id"] == caller["context"]["span_id"]]
-    assert sent == ["apply_async/build", "apply_async/rebuild", "apply_async/rebuild"], "the duplicate has no span"
+    assert sent == [f"apply_async/{name}" for name in ("build", "rebuild", "rebuild", "refresh")], "the duplicate has no span"
     assert {span["context"]["trace_id"] for span in records(depot, "span")} == {caller["context"]["trace_id"]}
     assert {span["status"]["status_code"] for span in records(depot, "span")} == {"UNSET"}
     assert "no existing span" not in depot.log() + depot.log("caller")
@@ -231,7 +232,8 @@ def test_sentry_reports_no_error_and_closes_each_check_in_of_the_beat(depot, poo
         (trace,) = {span["trace_id"] for span in spans() if span["name"] == "caller"}
         return sorted(span["name"] for span in spans() if span["trace_id"] == trace and span["is_segment"])
 
-    until(lambda: runs_in_the_callers_trace() == ["build", "caller", "rebuild", "rebuild", "rebuild"], "the spans are sent")
+    expected = ["build", "caller", "rebuild", "rebuild", "rebuild", "refresh"]
+    until(lambda: runs_in_the_callers_trace() == expected, "the spans are sent")
     assert {span["status"] for span in spans()} == {"ok"}
 
     depot.app.send_task("fail")

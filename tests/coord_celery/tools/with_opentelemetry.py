@@ -2,12 +2,13 @@
 
 import json
 
+from coord_celery import singleton_task
 from opentelemetry import trace
 from opentelemetry.instrumentation.celery import CeleryInstrumentor
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, SpanExportResult
 
-from tests.coord_celery.tools.depot import app_of_process, make_calls, write_record
+from tests.coord_celery.tools.depot import app_of_process, echo, make_calls, write_record
 
 
 class ToFile(SpanExporter):
@@ -22,7 +23,8 @@ provider.add_span_processor(SimpleSpanProcessor(ToFile()))
 trace.set_tracer_provider(provider)
 CeleryInstrumentor().instrument()
 app = app_of_process()
+refresh = singleton_task(app, name="refresh", shared=False, debounce=0.01)(echo)
 
 if __name__ == "__main__":
     with trace.get_tracer("depot").start_as_current_span("caller"):
-        write_record({"type": "calls", **make_calls(app, "gate")})
+        write_record({"type": "calls", **make_calls(app, "gate"), "debounced": refresh.delay("page").id})

@@ -1,10 +1,11 @@
 """The depot's app with sentry-sdk, which writes to a file instead of the network."""
 
 import sentry_sdk
+from coord_celery import singleton_task
 from sentry_sdk.integrations.celery import CeleryIntegration
 from sentry_sdk.transport import Transport
 
-from tests.coord_celery.tools.depot import app_of_process, make_calls, write_record
+from tests.coord_celery.tools.depot import app_of_process, echo, make_calls, write_record
 
 
 class ToFile(Transport):
@@ -20,6 +21,7 @@ sentry_sdk.init(
     integrations=[CeleryIntegration(monitor_beat_tasks=True)],
 )
 app = app_of_process()
+refresh = singleton_task(app, name="refresh", shared=False, debounce=0.01)(echo)
 
 
 @app.task(name="fail")
@@ -29,5 +31,5 @@ def fail():
 
 if __name__ == "__main__":
     with sentry_sdk.start_span(name="caller"):
-        write_record({"type": "calls", **make_calls(app, "gate")})
+        write_record({"type": "calls", **make_calls(app, "gate"), "debounced": refresh.delay("page").id})
     sentry_sdk.flush()
