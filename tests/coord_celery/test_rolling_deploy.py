@@ -50,11 +50,18 @@ def test_tasks_of_one_release_run_with_the_workers_of_the_other(shop, tmp_path, 
         with worker(shop, before):
             until(lambda: results[-1].state == "WAITING", "the worker has parked all tasks")
         results += publish(shop, before, "queued")
+    # Only today's workers send the replaceable calls that the cluster keeps.
+    kept = [results[at] for at in (5, 6, 13, 14)] if direction == "downgrade" else []
     with worker(shop, after):
         for result in results:
-            result.get(timeout=90)
-    runs = list(read_json_lines(Path(shop.environment["SHOP_LOG"])))
-    assert {run["plugin"] for run in runs} == {str(after / "integrations/celery/coord_celery/__init__.py")}
+            if result not in kept:
+                result.get(timeout=90)
+    log = Path(shop.environment["SHOP_LOG"])
+    assert {run["plugin"] for run in read_json_lines(log)} == {str(after / "integrations/celery/coord_celery/__init__.py")}
+    if kept:
+        with worker(shop, ROOT):
+            assert [result.get(timeout=90) for result in kept] == [None, None, None, "queued 2"]
+    runs = list(read_json_lines(log))
     ran = {name: [run["text"] for run in runs if run["task"] == name] for name in ("book", "sync", "render", "fetch")}
     assert ran["book"] == [f"{when} {number}" for when in ("waits", "queued") for number in (1, 2, 3)]
     assert sorted(ran["fetch"]) == ["queued", "queued step", "waits", "waits step"]
