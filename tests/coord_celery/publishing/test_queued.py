@@ -338,7 +338,7 @@ def test_queued_tasks_are_listed_as_json(app, declare):
     sync = declare()
     results = [sync.delay(7), sync.apply_async((8,), countdown=600)]
     now, later = rows = [json.loads(line) for line in invoke(app, "ls", "--json")[1].splitlines()]
-    assert now.keys() == {"task", "key", "id", "project", "since", "due", "until"}
+    assert now.keys() == {"task", "key", "id", "project", "state", "since", "due", "until"}
     assert [(row["task"], row["key"], row["id"]) for row in rows] == [
         ("sync", "account=7", results[0].id),
         ("sync", "account=8", results[1].id),
