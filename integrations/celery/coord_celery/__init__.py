@@ -34,7 +34,8 @@ The way of one call of a `@singleton_task` with the default options, if no other
                  12. at the signal `task_postrun`, `on_ended` (`callbacks.py`) calls `end` (`running/runner.py`)
                  13. `end` and `release_locks` (`running/finish.py`) send the request that releases the lock
 
-The `__init__.py` of `publishing/` and of `running/` say what happens at a conflict.  `docs/architecture.md` lists all packages.
+The `__init__.py` of `publishing/` and of `running/` say what happens at a conflict, and that of `pending/` follows a debounced call.
+`docs/architecture.md` lists all packages.
 
 The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as job, need and route.
 
@@ -50,7 +51,8 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
                    holder.  It runs if the holder loses the lock, and is a duplicate otherwise (`reservations/stand_in.py`).
     unchecked      A call that is sent without a reservation, because the cluster does not answer or is full.  It carries its time,
                    and is a duplicate if a run of its key has served it meanwhile (`running/unchecked.py`).
-    window         The calls of a debounced task that share one run (`reservations/windows.py`).
+    pending call   The newest call of a key, which the cluster keeps until it starts (`pending/`).
+    window         The calls of a debounced task that share one run.
     copy           The same message once more, for example because the broker has redelivered it.  Copies share their *message id*,
                    which a retry does not, and none may run after one of them has finished (`messages/copies.py`).
     run            A `Run`: one message or inline call in the process that handles it, whether or not its body is called.
@@ -58,13 +60,12 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
     admit          To decide the *outcome* of a message: it runs, waits, is requeued, is skipped, fails or is dropped.
     park           To store a message in the cluster until it can have its needs, so that no worker waits (`waiting/parking.py`).
     turn           The cluster hands out a parked message, which goes through the broker and is admitted again.  It grants nothing.
-    dispatcher     The thread of one worker that sends parked messages to the broker at their turn (`waiting/task_dispatcher.py`).
+    dispatcher     A thread of one worker that sends the messages which the cluster hands out: parked ones, or pending calls.
     stalled        A task whose turn has come stays in the cluster, because its queue in the broker is down (`waiting/stalled.py`).
     spare          A call that was skipped because a task with its key already waits, and is parked behind that task.  It runs only
                    if that task is revoked, expires or fails before its start (`waiting/parking.py`).
     requeue        A worker sends a message *back* to the broker with a delay, for example in an outage.  That is no retry.
     repeat         The message with which a worker sends a task again that it has stopped at a lost session (`running/repeats.py`).
-    resend         A duplicate's publisher sends the queued task *again*, as its message may be lost (`publishing/sent_again.py`).
     loss policy    What happens to a task if the worker's lease is about to end, as `on_lost` says (`pool/shared_state.py`).
     execution      One call of a workflow that has got the lock.  Its *steps* are its messages (`workflows/`).
     project        An app's name and broker.  Tasks of two projects share locks, but are never duplicates (`config/project.py`).
