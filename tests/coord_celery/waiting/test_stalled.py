@@ -173,7 +173,7 @@ FAULTS += [slow("node_of_rabbitmq"), slow("majority_in_rabbitmq")]
 @pytest.mark.parametrize("fault", FAULTS)
 def test_calls_of_other_queues_go_on_and_stalled_ones_run_in_order_after_a_takeover(scene, request, fault):
     take_down, bring_back = request.getfixturevalue(fault)
-    with scene.client.lock(scene.limit._root):
+    with scene.client.lock(scene.limit.path()):
         for number in range(3):
             scene.park(scene.share, scene.away, f"away {number}")
         for number in range(2):
