@@ -197,3 +197,14 @@ def test_duplicate_that_the_cluster_cannot_keep_is_sent_once_as_a_copy(declare, 
         run(sync, message)
     assert [each[:9] for each in ran] == ["duplicate" if is_lost else "first"]
     assert first.state == states.SUCCESS
+
+
+def test_duplicate_is_kept_after_a_large_one_was_lost_with_the_queued_task(declare, ran, probe):
+    sync = declare()
+    sync.delay(7, "first")
+    sync.delay(7, os.urandom(300_000).hex())
+    assert len(take_all(sync)) == 2
+    sync.delay(7, "small")
+    probe()
+    run_next(sync)
+    assert ran == ["small"]

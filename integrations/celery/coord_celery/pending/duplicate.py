@@ -41,10 +41,14 @@ from coord_celery.pending import stored
 from coord_celery.pending.probes import LOST_S
 from coord_celery.reservations.reservation import QueuedTask
 from coord_core import errors
+from coord_core.protocol.parking import MESSAGE_BYTES_MAX
 from coord_core.protocol.pending import SEND, SENT_AGAIN
 
 #: Options with which a task has other tasks follow it.
 _FOLLOWER_OPTIONS = ("link", "link_error", "chain", "chord", "stamped_headers")
+
+#: With its headers, a body of this size may be too large for the cluster.
+_LARGE_BYTES = MESSAGE_BYTES_MAX // 2
 
 #: For how many seconds a process relies on a pending call that it has seen.  The cluster forgets one after many copies.
 _KNOWN_S = 60.0
@@ -81,7 +85,9 @@ def keep(
         return
 
     if _lacks_pending_call(task, reservation):
-        _keep_or_send(task, reservation, queued, lambda: send(**_as_copy(task, reservation, queued, call, options)))
+        size = _keep_or_send(task, reservation, queued, lambda: send(**_as_copy(task, reservation, queued, call, options)))
+        if size >= _LARGE_BYTES:  # if the cluster has not kept this duplicate, it may keep the next one
+            return
     if len(_known) >= _KNOWN_MAX:
         _known.clear()
     _known[cache_key] = time.monotonic() + _KNOWN_S
@@ -129,13 +135,16 @@ def _shares_message_id(queued: QueuedTask) -> bool:
     return queued.options is not None and bool(queued.message_id)
 
 
-def _keep_or_send(task: Task, reservation: Reservation, queued: QueuedTask, send_copy: Callable[[], object]) -> None:
-    """Let Celery build the copy, and give it to the cluster.  If that cannot keep it, send it at once."""
+def _keep_or_send(task: Task, reservation: Reservation, queued: QueuedTask, send_copy: Callable[[], object]) -> int:
+    """Let Celery build the copy, and give it to the cluster.  If that cannot keep it, send it at once.  Return its body's size."""
+    size = 0
     delay_s = max(0.0, queued.due - time.time())
     failures: list[errors.CoordError] = []
 
     def hand_over(outgoing: Outgoing) -> None:
+        nonlocal size
         message = stored.message_of(outgoing)
+        size = len(message.body)
         try:
             if _put(task, reservation, queued, message, delay_s) or not _may_send_now(task, reservation, queued):
                 return
@@ -150,6 +159,7 @@ def _keep_or_send(task: Task, reservation: Reservation, queued: QueuedTask, send
         send_copy()
     if failures:
         raise failures[0]
+    return size
 
 
 def _put(task: Task, reservation: Reservation, queued: QueuedTask, message: TaskMessage, delay_s: float) -> bool:
