@@ -87,7 +87,7 @@ class LockLost(SingletonError, errors.LockLost):
 
 
 class CoordUnavailable(SingletonError, errors.Unavailable):
-    """The coord cluster did not answer.
+    """The coord cluster did not answer, or the call needs a later machine version.
 
         try:
             sync_user.delay(7)
@@ -100,7 +100,7 @@ class CoordUnavailable(SingletonError, errors.Unavailable):
     At run it means that the task's body was not called; from `self.coord.check()`, that the lock may or may not be held.
     """
 
-    _summary = "coord did not answer"
+    _summary = "coord is unavailable"
 
 
 def not_sent(task_name: str, key: str, cause: errors.CoordError) -> CoordUnavailable:
