@@ -15,6 +15,7 @@
     order.py        calls of one key run in order, and a replaced call does not run after the newer one
     revoked.py      a revoked call does not run on the next worker
     duplicates.py   a call during a run is not sent, if the options say so
+    pending/        scenarios of their own for debounced and replaced calls, and for lost messages
 
 The steps only steer towards interesting interleavings.  The checkers never assume that a step had its intended effect: they use
 the order of the log's lines, and times only where a delay cannot look like a violation.  So they hold on a machine of any speed.  A

@@ -4,17 +4,14 @@ import argparse
 import contextlib
 import itertools
 import logging
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 from tests.coord_celery.generated.generator import SEEDS_PER_SETUP, SETUPS, setup_of
 from tests.coord_celery.generated.player import TIMEOUT_S, play
-from tests.coord_celery.generated.stage import Servers
-from tests.coord_celery.rabbitmq import RabbitMQ
+from tests.coord_celery.generated.stage import Servers, start_rabbitmq, start_redis
 from tests.support.dev_cluster import CALM_COORD, Dev
-from tests.support.waiting import until
 
 #: A worker declares the tasks of all its seeds when it starts.
 SEEDS_PER_WORKER = 250
@@ -44,17 +41,9 @@ def main() -> int:
 
 
 def _start_servers(stack: contextlib.ExitStack, directory: Path, needs_rabbitmq: bool) -> Servers:
-    socket = directory / "redis.sock"
-    command = ["redis-server", "--port", "0", "--unixsocket", str(socket), "--dir", str(directory), "--save", ""]
-    stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).terminate)
     cluster = Dev("--nodes", "1", command=CALM_COORD)
     stack.callback(cluster.stop)
-    until(socket.exists, "redis-server listens")
-    rabbitmq = RabbitMQ(directory) if needs_rabbitmq else None
-    if rabbitmq:
-        stack.callback(rabbitmq.stop)
-        rabbitmq.start()
-    return Servers(cluster, f"redis+socket://{socket}", rabbitmq and rabbitmq.url)
+    return Servers(cluster, start_redis(stack, directory), start_rabbitmq(stack, directory) if needs_rabbitmq else None)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from typing import IO, Any
 from tests.coord_celery.generated import tasks
 from tests.coord_celery.generated.generator import setup_of
 from tests.coord_celery.processes import children_of, with_our_path
+from tests.coord_celery.rabbitmq import RabbitMQ
 from tests.support.dev_cluster import Dev, is_running
 from tests.support.waiting import until
 
@@ -28,6 +29,22 @@ class Servers:
     cluster: Dev
     redis_url: str
     rabbitmq_url: str | None = None
+
+
+def start_redis(stack: contextlib.ExitStack, directory: Path) -> str:
+    """Start a server that ends with `stack`, and return its URL."""
+    socket = directory / "redis.sock"
+    command = ["redis-server", "--port", "0", "--unixsocket", str(socket), "--dir", str(directory), "--save", ""]
+    stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).terminate)
+    until(socket.exists, "redis-server listens")
+    return f"redis+socket://{socket}"
+
+
+def start_rabbitmq(stack: contextlib.ExitStack, directory: Path) -> str:
+    rabbitmq = RabbitMQ(directory)
+    stack.callback(rabbitmq.stop)
+    rabbitmq.start()
+    return rabbitmq.url
 
 
 def close_gate(gate: Path) -> IO[str]:

@@ -14,6 +14,7 @@ from typing import Any
 from celery import Celery, signals
 from celery.backends.redis import RedisBackend
 from coord_celery import CoordUnavailable, Limit, LimitedTask, LockLost, SingletonTask, init_app, limited_task, singleton_task
+from coord_celery.messages.headers import MESSAGE_ID_HEADER, WHILE_QUEUED_HEADER, is_resent_id
 
 from tests.coord_celery.generated.calls import Subject, context, number_in, transaction
 from tests.coord_celery.generated.generator import generate
@@ -380,7 +381,8 @@ def logging_publishes(app: Celery) -> Any:
     """Log the messages that this process sends.  The signal does not name the app, so this is connected for each one."""
 
     def log(sender, body, headers, **_):
-        if subject := app.subjects.get(sender):
+        is_kept_duplicate = is_resent_id(headers.get(MESSAGE_ID_HEADER)) or WHILE_QUEUED_HEADER in headers
+        if not is_kept_duplicate and (subject := app.subjects.get(sender)):
             subject.log.write("sent", number_in(*body[:2]), task_id=headers["id"], retries=headers["retries"])
 
     signals.before_task_publish.connect(log)
