@@ -75,7 +75,7 @@ PROCESSES ?= $(shell $(PYTHON) -c 'import os; print(min(2 * os.cpu_count(), 8))'
 PARALLEL = -n $(PROCESSES) --dist loadgroup --max-worker-restart 2
 
 .PHONY: help setup setup-more demo airflow-demo test test-commit test-more test-newest-python test-all $(PARTS) fmt check sim bench \
-        bench-celery bench-day bench-faults bench-peers docs build blocking deps deps-more lint types airflow-types macos-types \
+        bench-celery bench-day bench-faults bench-peers bench-pending docs build blocking deps deps-more lint types airflow-types macos-types \
         quick-tests quick-airflow-tests longer-tests longer-airflow-tests
 
 help: ## list the targets
@@ -224,6 +224,7 @@ test-bench: setup deps ## run each benchmark briefly, to see that it works
 	$(BIN)/python -m bench.reports --warm-up 1 --seconds 3
 	$(BIN)/python -m bench.reconnects --tls --sessions 4 --attached 8
 	$(BIN)/python -m bench.waiting --warm-up 10 --keys 10
+	@$(MAKE) --no-print-directory bench-pending OPTIONS='--rounds 1 --keys 20'
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5'
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --long'
 	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5 --kill-worker --no-prefetch'
@@ -271,6 +272,9 @@ bench-day: setup deps ## run an ordinary day of a Celery application; ten minute
 
 bench-faults: setup deps ## compare Celery with and without coord while Redis, RabbitMQ 4, a worker or coord fails; 50 minutes
 	$(BIN)/python -m bench.faults $(OPTIONS) $(TARGET)
+
+bench-pending: setup deps ## measure replace, debounce and duplicates; six minutes for each of TARGETS="old.whl ."
+	$(BIN)/python -m bench.pending $(TARGETS) $(OPTIONS)
 
 bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; ten minutes
 	$(BIN)/python -m bench.peers

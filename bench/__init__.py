@@ -8,6 +8,7 @@
 - `peers`: coord compared with etcd, ZooKeeper, Redis and NATS in the same rounds, or measured alone.
 - `day`: an ordinary Celery application with all features together, to compare releases.
 - `faults`: Celery with and without coord, while Redis or a worker fails.
+- `pending`: what `replace`, `debounce` and duplicates cost, to compare releases.
 - `reports`: what it costs the cluster that Celery's workers report their outcomes.
 - `client`, `turns`, `apply`: the client, the loops of the nodes, and the state machine, each alone.
 - `ways`: which functions the client runs for a lock.

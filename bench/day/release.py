@@ -44,7 +44,7 @@ def install(target: Path, *, folder: Path) -> Release:
     subprocess.run([*pip, "--no-index", "--no-deps", "--no-build-isolation", "--target", packages, target.resolve()], check=True)
     # Python does not read the .pth files of a folder that is added in this way, and only those lead to this checkout.
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-    for benchmark in ("day", "faults"):
+    for benchmark in ("day", "faults", "pending"):
         shutil.copytree(Path(__file__).parents[1] / benchmark, packages / "bench" / benchmark)
 
     python = home / "bin" / "python"

@@ -16,8 +16,8 @@ from bench.duplicates.stage import Run, Stage
 
 #: How long to wait for an expected event: well above a session's TTL (15 s) and Celery's timeout for a lost process (10 s).
 TIMEOUT_S = 30
-#: The timeout after a purge, which no worker can notice.
-PURGE_TIMEOUT_S = 330
+#: The timeout after a purge.  coord counts a message as lost after 30 s.
+PURGE_TIMEOUT_S = 90
 #: How long to wait for a second run that overlaps with the first.
 OVERLAP_TIMEOUT_S = 5
 #: The bands for the time until a lock is released.  The first band counts as "at once".
