@@ -188,6 +188,17 @@ def test_overtaken_window_gets_the_later_result_even_if_its_message_is_lost(decl
     assert isinstance(older.result, SingletonConflict) if is_result_gone else older.result == "newer"
 
 
+@pytest.mark.more
+def test_overtaken_window_gets_the_later_result_after_its_late_copy_was_dropped(declare, ran, request):
+    sync, older, _, _, second = two_windows(declare)
+    request.getfixturevalue("probe")()  # only now do messages count as late
+    (copy,) = take_all(sync)
+    run(sync, second)
+    run(sync, copy)
+    run_all(sync)
+    assert (ran, older.result) == (["newer"], "newer")
+
+
 @pytest.mark.parametrize(("is_overtaken", "options"), [(False, {}), (True, {}), (True, {"headers": {"own": 1}})])
 def test_retry_never_runs_after_a_newer_call(app, ran, is_overtaken, options):
     @singleton_task(app, name="sync", shared=False, bind=True, unique_on=(), debounce=SOON)

@@ -44,6 +44,7 @@ def outcome_of(run: Run, successor: str) -> Outcome:
     may_have_started = may_be_redelivered(run.request) or run.other_requeues > 0 or bool(run.request.retries)
     is_ended_by_cluster = run.headers.get(OUTBOX_HEADER) == SENT and not may_have_started
     if successor == run.task_id or is_ended_by_cluster:
+        run.id_of_copies = None  # a record of this message would also stop the one that brings its result
         return Outcome(Action.DROP, other=successor or None, reason=_REASON)
 
     holder_id = _holder_id(run) if may_have_started or ticket.has_window else None
