@@ -34,8 +34,8 @@ The way of one call of a `@singleton_task` with the default options, if no other
                  12. at the signal `task_postrun`, `on_ended` (`callbacks.py`) calls `end` (`running/runner.py`)
                  13. `end` and `release_locks` (`running/finish.py`) send the request that releases the lock
 
-The `__init__.py` of `publishing/` and of `running/` say what happens at a conflict, and that of `pending/` follows a debounced call.
-`docs/architecture.md` lists all packages.
+The `__init__.py` of `publishing/` and of `running/` say what happens at a conflict, and that of `pending/` follows a debounced
+call.  `docs/architecture.md` lists all packages.
 
 The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as job, need and route.
 
