@@ -6,7 +6,8 @@ Rules:
   deleted.
 - A call becomes firm when a later one comes, if the key would starve otherwise, or if the later one expires first.
 - A key has one firm call.  It gives way only to a call that expires later, or if it is lost and cannot be resent.
-- The call that has started last may start again, as a retry or after an interruption, unless a call without a window replaces it.
+- The call that has started last may start again, as a retry or after an interruption, unless a later call replaces it.  One
+  that has a window, or that can expire, does not.
 """
 
 from typing import ClassVar
@@ -235,7 +236,7 @@ class Key(Named):
 
         later = self.newest if self.newest is not None and self.newest.ticket > ticket else None
         if ticket == self.started:
-            return later is None or later.has_window
+            return later is None or later.has_window or later.expires < NUMBER_MAX
         return later is None and ticket > self.ended
 
     def successor(self, ticket: int, task_id: str) -> str:

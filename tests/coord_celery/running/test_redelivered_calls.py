@@ -223,10 +223,7 @@ def test_replaced_call_that_waits_for_its_dead_worker_runs_only_if_the_newer_one
     assert ran == ["old" if is_revoked else "new"]
 
 
-EXPIRES = pytest.param("expires", marks=pytest.mark.xfail(strict=True, reason="the cluster lets an expired call replace it"))
-
-
-@pytest.mark.parametrize("fate", ["is revoked", EXPIRES, "cannot be sent"])
+@pytest.mark.parametrize("fate", ["is revoked", "expires", "cannot be sent"])
 def test_interrupted_call_runs_again_if_the_newer_one_will_not_run(app, declare, ran, monkeypatch, fate):
     sync = declare(on_duplicate="replace", acks_late=True)
     old = message_of(sync, "old")
