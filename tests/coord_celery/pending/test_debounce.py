@@ -267,19 +267,6 @@ def test_status_works_on_a_cluster_without_pending_calls(sync, monkeypatch):
     assert sync.coord_status(7) is None
 
 
-def test_call_that_is_both_kept_and_sent_runs_once(declare, ran, monkeypatch):
-    sync, put = declare(debounce=SOON, on_unavailable=("send", "retry")), PendingCalls.put
-
-    def lose_the_answer(*arguments, **fields):
-        put(*arguments, **fields)
-        raise errors.OutcomeUnknown("no answer")
-
-    monkeypatch.setattr(PendingCalls, "put", lose_the_answer)
-    result = sync.delay(7, "once")
-    assert run_all(sync) == 2
-    assert (ran, result.result) == (["once"], "once")
-
-
 def test_publisher_whose_session_has_expired_opens_another(sync, ran, monkeypatch):
     put, failures = PendingCalls.put, [errors.SessionExpired("it was asleep")]
 

@@ -3,11 +3,13 @@
 import pytest
 from celery import Celery, states
 from coord_celery import init_app, singleton_task
+from coord_celery.cluster import revoked
 from coord_celery.pending import dispatcher
 from coord_celery.pending.dispatcher import Outbox, PendingDispatcher
 from coord_celery.waiting.refused import RefusedTasks
 from coord_celery.waiting.sender import BrokerDown, QueueDown, Sender
 
+from coord_core import errors
 from tests.coord_celery.queued import lock_of, pending_of, run, run_all, run_next, send_pending, take_all
 from tests.support.waiting import until
 
@@ -116,3 +118,26 @@ def test_calls_of_one_project_share_a_window_whatever_its_processes_call_the_app
     (message,) = take_all(sync)
     run(sync, message)
     assert (len(ids), ran) == ((1, ["other"]) if is_same else (2, ["own"]))
+
+
+def refuse_for_lack_of_room(*_, **__):
+    raise errors.LimitExceeded("the cluster is full")
+
+
+def test_revoked_window_ends_although_the_cluster_has_no_room_for_its_id(app, declare, ran, monkeypatch):
+    sync = declare(debounce=3600)
+    monkeypatch.setattr(revoked, "record", refuse_for_lack_of_room)
+    sync.delay(7).revoke()
+    assert pending_of(app) == []
+    assert (run_all(sync), ran) == (1, [])
+
+
+def test_call_for_whose_refusal_the_cluster_has_no_room_stops_no_other_route(app, sync, ran, monkeypatch):
+    sync.apply_async((1, "unsigned"), queue="-first")
+    app.conf.coord_signing_key = "k" * 32
+    sync.delay(2, "signed")
+    monkeypatch.setattr(RefusedTasks, "add", refuse_for_lack_of_room)
+    until(lambda: pending_of(app) == ["due"] * 2, "both calls are due")
+    Outbox(app, app.coord_link.client(), Sender(app)).serve()
+    run_next(sync)
+    assert (ran, pending_of(app)) == (["signed"], ["due"])

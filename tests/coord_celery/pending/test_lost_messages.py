@@ -3,8 +3,8 @@
 import os
 
 import pytest
-from celery import states
-from coord_celery import DuplicateTask
+from celery import Celery, states
+from coord_celery import DuplicateTask, init_app, singleton_task
 from coord_celery.pending import duplicate, probes
 from coord_celery.pending.dispatcher import Outbox
 from coord_celery.pending.stored import pending_calls
@@ -12,7 +12,7 @@ from coord_celery.waiting.sender import Sender
 
 from coord_core import errors
 from coord_core.client.pending import PendingCalls
-from tests.coord_celery.queued import lock_of, parked, pending_of, run, run_next, take, take_all
+from tests.coord_celery.queued import lock_of, parked, pending_of, run, run_all, run_next, take, take_all
 from tests.support.waiting import until
 
 
@@ -208,3 +208,49 @@ def test_duplicate_is_kept_after_a_large_one_was_lost_with_the_queued_task(decla
     probe()
     run_next(sync)
     assert ran == ["small"]
+
+
+def test_probe_that_waits_for_its_own_lock_does_not_delay_other_keys(app, declare, ran, probe):
+    sync = declare(rerun_if_dirty=True)
+    for account in (1, 2, 1, 2):
+        sync.delay(account, str(account))
+    take_all(sync)
+    probe()
+    with lock_of(sync, 1):
+        run_next(sync)
+        until(lambda: pending_calls(app.coord_link.client()).routes().routes[0].due_ms, "the other call is due")
+        run_all(sync)
+        assert ran == ["2"]
+
+
+@pytest.mark.parametrize("asking", [0, 1])
+def test_copy_stores_its_result_if_either_call_has_asked_for_it(declare, probe, asking):
+    sync = declare(ignore_result=True)
+    results = [sync.apply_async((7, "text"), ignore_result=number != asking) for number in range(2)]
+    take(sync)
+    probe()
+    assert take(sync).headers["ignore_result"] is False
+    assert results[0].id == results[1].id
+
+
+@pytest.mark.parametrize("options", [{}, {"debounce": 0.001}])
+@pytest.mark.parametrize("order", [1, -1])
+def test_late_task_runs_once_if_its_publisher_has_another_name_for_the_app(app, declare, ran, probe, options, order):
+    sync = declare(**options)
+    web = init_app(Celery("web", broker=app.conf.broker_url, backend="cache+memory://", set_as_current=False))
+    web.conf.update(coord_url=app.conf.coord_url, task_default_queue=app.conf.task_default_queue)
+
+    @singleton_task(web, name="sync", shared=False, unique_on=("account",), **options)
+    def of_web(account, text=""): ...
+
+    try:
+        for _ in range(2):
+            of_web.delay(7, "once")
+    finally:
+        web.coord_link.close()
+    probe()
+    probe()
+    messages = take_all(sync)
+    for message in messages[::order]:
+        run(sync, message)
+    assert (len(messages) > 1, ran) == (True, ["once"])

@@ -9,6 +9,8 @@ from coord_celery import singleton_task
 from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
+from coord_core import errors
+from coord_core.client.pending import PendingCalls
 from tests.coord_celery.queued import lock_of, pending_of, run, run_all, run_next, send_pending, take, take_all
 from tests.support.waiting import until
 
@@ -156,3 +158,38 @@ def test_retry_counts_as_queued_and_is_replaced_by_a_newer_call(app, ran, has_ne
     run_all(sync)
     assert ran == ["old", "new" if has_newer_call else "old"]
     assert (old.state, old.result) == (states.SUCCESS, None if has_newer_call else "old")
+
+
+def test_task_id_that_is_a_uuid_is_sent_as_text(sync):
+    """RabbitMQ's client cannot encode a UUID."""
+    task_id = uuid.uuid4()
+    result = sync.apply_async((7,), task_id=task_id)
+    assert result.id == take(sync).headers["id"] == str(task_id)
+
+
+@pytest.mark.parametrize("options", [{"debounce": 0.001}, {"on_duplicate": "replace"}])
+@pytest.mark.parametrize("order", [1, -1])
+def test_call_that_is_both_kept_and_sent_leaves_no_caller_without_a_result(app, declare, ran, monkeypatch, options, order):
+    sync, put = declare(**options, on_unavailable=("send", "retry")), PendingCalls.put
+
+    def lose_the_answer(*arguments, **fields):
+        put(*arguments, **fields)
+        raise errors.OutcomeUnknown("no answer")
+
+    with lock_of(sync, 7):
+        older = sync.delay(7, "older")
+        monkeypatch.setattr(PendingCalls, "put", lose_the_answer)
+        newer = sync.delay(7, "newer")
+    send_pending(app)
+    for message in take_all(sync)[::order]:
+        run(sync, message)
+    run_all(sync)
+    assert (older.state, newer.result) == (states.SUCCESS, "newer")
+    assert ran.count("newer") == (2 if "debounce" in options else 1)
+
+
+def test_call_with_an_option_that_the_cluster_cannot_store_goes_through_the_broker(sync, ran):
+    with lock_of(sync, 7):
+        sync.apply_async((7, "sent"), context=object())
+    run_next(sync)
+    assert ran == ["sent"]

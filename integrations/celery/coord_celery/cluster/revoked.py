@@ -126,9 +126,9 @@ def _record_revoked(app: Celery, task_id: Any, *, terminate: bool, waits: bool) 
 
     def act() -> None:
         client = app.coord_link.client()
-        record(client, task_ids, terminate=terminate)
         with suppress(errors.UnsupportedVersion):  # such a cluster has no pending calls
             PendingCalls(client, OUTBOX_PATH).revoke([str(task_id) for task_id in task_ids])
+        record(client, task_ids, terminate=terminate)  # last, because it fails in a full cluster
 
     if not waits or app.coord_link.must_not_block:
         cleanup.put(f"the record of {len(task_ids)} revoked tasks", act)

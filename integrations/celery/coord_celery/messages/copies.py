@@ -162,7 +162,11 @@ def held_long_s(task: Task) -> float | None:
 
 def run_record_path(task: Task, message_id: str) -> str:
     """Return the path of the value that exists for some time after this message, or a copy of it, has run."""
-    return app_path(task.app.main, f"called/{message_id}")
+    return record_path_of_app(task.app.main, message_id)
+
+
+def record_path_of_app(app_name: str | None, message_id: str) -> str:
+    return app_path(app_name, f"called/{message_id}")
 
 
 def message_lock_path(task: Task, message_id: str) -> str:

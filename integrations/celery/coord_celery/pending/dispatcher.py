@@ -23,7 +23,8 @@ from celery.backends.rpc import RPCBackend
 from coord_celery.cluster import revoked
 from coord_celery.cluster.paths import outbox_lock_path
 from coord_celery.config.project import Project
-from coord_celery.messages.headers import MESSAGE_ID_HEADER, OUTBOX_HEADER, Ticket, resent_id
+from coord_celery.messages.copies import SENT_AGAIN_S, record_path_of_app
+from coord_celery.messages.headers import MESSAGE_ID_HEADER, OUTBOX_HEADER, Ticket, original_id, resent_id
 from coord_celery.messages.signing import KeysUnusable
 from coord_celery.messages.task_message import TaskMessage
 from coord_celery.pending import duplicate, stored
@@ -35,7 +36,7 @@ from coord_celery.waiting.refused import RefusedTasks
 from coord_celery.waiting.sender import BrokerDown, QueueDown, Sender
 from coord_celery.waiting.task_dispatcher import STOP_S
 from coord_core import Client, errors
-from coord_core.protocol.pending import EXPIRED, REPLACED, REVOKED, OutboxState, RouteState, TakenCall
+from coord_core.protocol.pending import EXPIRED, REPLACED, REVOKED, SENT_AGAIN, OutboxState, RouteState, TakenCall
 
 logger = logging.getLogger("coord.celery")
 
@@ -159,11 +160,11 @@ class Outbox:
 
         try:
             if probes or (each.due_ms is not None and each.due_ms <= state.now_ms):
-                self._send_due(each.route, dict.fromkeys(probes, header_of_probe(each.route, before_ms)))
+                self._send_due(each.route, route, dict.fromkeys(probes, header_of_probe(each.route, before_ms)))
             if each.ended_ms is not None and each.ended_ms <= state.now_ms:
                 self._finish_ended(each.route, route)
-        except QueueDown as error:
-            self._log.warning("calls of %s wait until their queue takes messages again: %s", route.task, error)
+        except (QueueDown, errors.LimitExceeded) as error:
+            self._log.warning("calls of %s cannot be sent to their queue, trying again: %s", route.task, error)
             now_s = time.monotonic()
             since_s, _ = self._down.get(each.route, (now_s, 0.0))
             self._down[each.route] = since_s, now_s + max(PAUSE_S, _PAUSE_FACTOR * (now_s - started_s))
@@ -172,23 +173,36 @@ class Outbox:
 
     # --- pending calls -----------------------------------------------------------------------------------------------------------
 
-    def _send_due(self, route: str, headers_by_ticket: dict[int, dict[str, str]]) -> None:
-        unsent = self._calls.take(route, calls_max=1) if route in self._down else self._calls.take(route)
+    def _send_due(self, text: str, route: Route, headers_by_ticket: dict[int, dict[str, str]]) -> None:
+        unsent = self._calls.take(text, calls_max=1) if text in self._down else self._calls.take(text)
         try:
             while unsent:
-                self._send(unsent[0], headers_by_ticket.get(unsent[0].ticket, {}))
+                self._send(unsent[0], route, headers_by_ticket.get(unsent[0].ticket, {}))
                 del unsent[0]
         finally:
             self._calls.settle(returned=unsent)
 
-    def _send(self, call: TakenCall, headers: dict[str, str]) -> None:
+    def _send(self, call: TakenCall, route: Route, headers: dict[str, str]) -> None:
         try:
             message = self._message_of(call).with_headers(headers)
+            if call.is_copy and not self._mark_for_workers(call, route, message):
+                return
             if call.is_copy and Ticket.from_headers(message.headers):  # a duplicate's copy has this id already
                 message = message.with_headers({MESSAGE_ID_HEADER: resent_id(str(message.headers.get(MESSAGE_ID_HEADER)))})
             self._sender.send(message, goes_first=call.has_waited)
         except TaskRefused as error:
             self._refuse(call, error)
+
+    def _mark_for_workers(self, call: TakenCall, route: Route, message: TaskMessage) -> bool:
+        """Record that a call is sent again, and return False if it has started meanwhile.
+
+        The cluster has done that under the publisher's name for the app, but workers look under their own.
+        """
+        if Project.parse(route.project).app == self._app.coord_link.settings.project.app:
+            return True
+        marker = record_path_of_app(self._app.main, original_id(str(message.headers.get(MESSAGE_ID_HEADER))))
+        self._client.value(marker).compare_and_set(0, SENT_AGAIN, ttl=SENT_AGAIN_S)
+        return any(listed.ticket == call.ticket for listed in self._calls.key(call.path).calls)
 
     def _message_of(self, call: TakenCall) -> TaskMessage:
         message = stored.decode(self._app, call.path, call.message)
@@ -227,7 +241,9 @@ class Outbox:
         if call.end == EXPIRED:
             message = duplicate.as_own_call(message)
         if call.end == REVOKED:  # the console keeps no record, and that of `revoke` may have expired
-            revoked.record(self._client, [str(message.headers.get("id") or message.options.get("correlation_id"))], terminate=False)
+            task_id = str(message.headers.get("id") or message.options.get("correlation_id"))
+            with suppress(errors.LimitExceeded):  # its ticket still keeps it from running
+                revoked.record(self._client, [task_id], terminate=False)
         is_skipped = call.end == REPLACED and ticket is not None and not ticket.has_window
         if not (is_skipped and self._store_none(route, message)):
             self._sender.send(message.with_headers({OUTBOX_HEADER: stored.ENDED}), goes_first=False)

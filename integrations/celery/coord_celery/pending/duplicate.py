@@ -68,6 +68,8 @@ def options_of_copy(task: Task, options: dict[str, Any]) -> dict[str, Any] | Non
         kept["reply_to"] = options.get("reply_to") or task.backend.oid
     if options.get("retries"):
         kept["retries"] = options["retries"]
+    if task.ignore_result and not options.get("ignore_result", True):
+        kept["ignore_result"] = False
     if isinstance(options.get("queue"), str):  # for operators
         kept["queue"] = options["queue"]
     return kept
@@ -115,6 +117,7 @@ def _as_copy(task: Task, reservation: Reservation, queued: QueuedTask, call: Que
         headers[DUPLICATE_EXPIRES_HEADER] = _time_of(call.expires).isoformat()
 
     first_options = queued.options or {}
+    is_result_wanted = any(not each.get("ignore_result", True) for each in (first_options, options))
     return {
         "task_id": queued.task_id,
         "headers": headers,
@@ -123,7 +126,7 @@ def _as_copy(task: Task, reservation: Reservation, queued: QueuedTask, call: Que
         "expires": _time_of(queued.expires) if queued.expires else None,
         "link": None,
         "link_error": None,
-        "ignore_result": task.ignore_result,
+        "ignore_result": task.ignore_result and not is_result_wanted,
         "add_to_parent": False,
         # A reservation is not signed, so take no other options from it.
         "reply_to": str(first_options.get("reply_to", "")) or None,

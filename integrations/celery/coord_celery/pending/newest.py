@@ -26,7 +26,15 @@ from coord_celery.cluster.cleanup import cleanup
 from coord_celery.cluster.paths import lock_path, pending_path, project_path
 from coord_celery.config.project import Project
 from coord_celery.errors import no_room, not_sent
-from coord_celery.messages.headers import ENTRY_HEADER, GIVEN_ID_HEADER, MESSAGE_ID_HEADER, MONITORED_HEADER, OUTBOX_HEADER, Ticket
+from coord_celery.messages.headers import (
+    ENTRY_HEADER,
+    GIVEN_ID_HEADER,
+    MESSAGE_ID_HEADER,
+    MONITORED_HEADER,
+    OUTBOX_HEADER,
+    Ticket,
+    random_id,
+)
 from coord_celery.messages.task_message import TaskMessage
 from coord_celery.messages.task_message import delay_s as rounded_delay_s
 from coord_celery.pending import stored
@@ -101,8 +109,7 @@ def publish(task: Any, key: str, headers: dict[str, Any], options: dict[str, Any
             if isinstance(error, errors.OutcomeUnknown):
                 publisher.withdraw_later()
             raise not_sent(task.name, key, error) from error
-    # If the cluster has kept the call after all, the two messages are copies.
-    return send(task_id=options.get("task_id") or uuid(), headers={**headers, OUTBOX_HEADER: stored.SENT})
+    return publisher.send_unordered()
 
 
 def register_retry(task: Any, ticket: Ticket, task_id: str, message_id: str, delay_s: float) -> None:
@@ -150,8 +157,17 @@ class _Publisher:
             self._learn(self.answer)
         raise errors.Busy("the window of its key keeps changing")
 
+    def send_unordered(self) -> Any:
+        """Send the call without a ticket.  If the cluster has kept it after all, the two messages are copies.
+
+        Those of a debounced call both run: each may be the only one with the task id that a caller waits for.
+        """
+        if self.task.singleton.debounce:
+            return self.send(task_id=uuid(), headers={**self.headers, MESSAGE_ID_HEADER: random_id()})
+        return self.send(task_id=self.task_id, headers={**self.headers, OUTBOX_HEADER: stored.SENT})
+
     def _attempt(self) -> Any:
-        overrides: dict[str, Any] = {"task_id": self.options.get("task_id") or self.task_id or uuid()}
+        overrides: dict[str, Any] = {"task_id": str(self.options.get("task_id") or self.task_id or uuid())}
         headers = dict(self.headers)
         if self.task.singleton.debounce:
             overrides["task_id"] = self._join_window() or uuid()
@@ -165,7 +181,7 @@ class _Publisher:
             overrides.update(countdown=None, eta=None)
             headers["eta"] = (datetime.now(UTC) + timedelta(seconds=self.delay_s)).isoformat()
 
-        self.task_id = str(overrides["task_id"])
+        self.task_id = overrides["task_id"]
         self.answer = None
         with intercepted(self.task.name, self._hand_over):
             result = self.send(headers=headers | self._ticket(0).headers(), **overrides)

@@ -83,7 +83,10 @@ def header_of_probe(route: str, before_ms: int) -> dict[str, str]:
 
 
 def on_arrival(link: AppLink, headers: dict[str, Any]) -> None:
-    """A worker starts or ends a message.  If that is a probe, resend the calls before it, in the background."""
+    """A worker starts or ends a message, or parks it at its own lock.
+
+    If that is a probe, resend the calls before it, in the background.
+    """
     before_ms, _, route = str(headers.get(PROBE_HEADER, "")).partition(" ")
     if before_ms.isdecimal():
         cleanup.put("the calls whose messages are lost", partial(_resend_all, link, route, int(before_ms)))

@@ -91,7 +91,10 @@ def _encode(app: Celery, path: str, message: TaskMessage) -> bytes:
     except KeysUnusable:  # for example, only the workers' machines have the file
         return b""
     stored = message.with_headers({OUTBOX_HEADER: SENT}).compressed()
-    encoded = encode_message(stored, keyring, location_of_pending(app, path))
+    try:
+        encoded = encode_message(stored, keyring, location_of_pending(app, path))
+    except TypeError:  # an option is not JSON.  RabbitMQ's client ignores options that it does not know
+        return b""
     return encoded if len(encoded) <= MESSAGE_BYTES_MAX else b""
 
 

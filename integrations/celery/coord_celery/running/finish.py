@@ -65,7 +65,8 @@ REQUEUE_IN_OUTAGE_S_MIN = 20.0
 def carry_out(run: Run, outcome: Outcome) -> None:
     """Do what precedes the body, or what happens instead of it.  Afterwards, `run.outcome` says what Celery gets."""
     run.outcome = outcome
-    if not outcome.comes_again:
+    waits_for_own_lock = outcome.action is Action.WAIT and outcome.path == run.lock_path  # that says nothing about other keys
+    if waits_for_own_lock or not outcome.comes_again:
         probes.on_arrival(run.task.app.coord_link, run.headers)
     if outcome.action is Action.RUN:
         _start(run)
