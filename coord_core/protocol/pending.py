@@ -72,6 +72,7 @@ class PutCall(OperationStruct, frozen=True, tag=80):
     #: The calls of a window are due at most this long after its first one.  0: no limit.
     max_wait_ms: int = 0
     #: Register a call that is already sent with this ticket.  It is ignored if it has started, or a later one is known.
+    #: It is refused if its window has closed.
     ticket: int = 0
     #: With `ticket`: the call has started, and this is its next attempt.
     is_retry: bool = False

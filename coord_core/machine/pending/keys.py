@@ -150,6 +150,17 @@ class Key(Named):
             return None
         return self.newest
 
+    def has_closed_window_of(self, call: Call, now_ms: int) -> bool:
+        """Whether an earlier call of this call's window has started, or has to run."""
+        task_id = call.given.task_id
+        if not call.has_window or self.is_duplicate or call.ticket <= self.started:
+            return False
+        window = self.open_window(now_ms)
+        if window is not None and window.given.task_id == task_id:
+            return False
+        earlier = [each for each in self.calls if each.ticket < call.ticket and self.may_run(each)]
+        return task_id == self.started_task_id or any(each.given.task_id == task_id for each in earlier)
+
     def add(self, call: Call, now_ms: int) -> list[Call]:
         """Make a call the newest one, and return the calls that it ends."""
         older = self.newest

@@ -3,7 +3,7 @@
 Rules:
 - A call is not refused if there is no room for its message.  Its publisher then sends it, and the key has only its id.
 - A call that a publisher registers has a ticket from before it was sent.  So it replaces only earlier calls, and only once it is
-  sent.
+  sent.  If its window has closed meanwhile, it is refused and its message is outdated: a window's task id has only one run.
 - A key has ordered calls or a duplicate.  While a deploy changes that, publishers send the calls of the other kind.
 - Calls belong to no session.
 """
@@ -129,7 +129,12 @@ class Pending(WithoutHolders):
             call.due_ms = max(now_ms, min(call.due_ms, call.deadline_ms))
         return call
 
-    def _register(self, key: Key | None, operation: PutCall, call: Call) -> CallPut:
+    def _register(self, key: Key | None, operation: PutCall, call: Call) -> CallPut | CallRefused:
+        now_ms = self._entry.time_ms
+        if key is not None and key.has_closed_window_of(call, now_ms):
+            with self.tables.changing(key):
+                key.ended = max(key.ended, call.ticket)
+            return CallRefused(operation.projects[0], _task_id_of(key.open_window(now_ms)))
         if key is None or _is_latest(key, call.ticket, is_retry=operation.is_retry):
             self._add(key, operation, call)
         return CallPut(KEPT, call.ticket)

@@ -217,6 +217,22 @@ def test_retry_never_runs_after_a_newer_call(app, ran, is_overtaken, options):
     assert (old.get(timeout=60), new.get(timeout=60)) == ("new" if is_overtaken else "old", "new")
 
 
+def test_large_call_gets_the_next_window_if_its_own_starts_while_it_is_sent(sync, ran, monkeypatch):
+    older = sync.delay(7, "older")
+    messages = sent(sync)
+    publish = Producer.publish
+
+    def run_and_publish(*arguments, **options):
+        while messages:
+            run(sync, messages.pop())
+        return publish(*arguments, **options)
+
+    monkeypatch.setattr(Producer, "publish", run_and_publish)
+    newer = sync.delay(7, large("newer"))
+    run_all(sync)
+    assert [text[:5] for text in (*ran, older.result, newer.result)] == ["older", "newer", "older", "newer"]
+
+
 def test_large_call_goes_through_the_broker_and_shares_the_window(app, sync, ran):
     results = [sync.delay(7, text) for text in ("small", large("older"), large("last"))]
     messages = take_all(sync)

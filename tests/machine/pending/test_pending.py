@@ -250,6 +250,21 @@ def test_message_may_start_before_its_registration(scene):
     assert scene.start("a") == "b"
 
 
+@pytest.mark.parametrize("has_started", [True, False])
+def test_registration_is_refused_if_its_window_has_closed_meanwhile(scene, has_started):
+    window = {"task_id": "window", "max_wait_ms": 5}
+    scene.keep("a", window="", **window)
+    assert scene.take() == ["a"]
+    assert scene.put("b", message=b"", window="window", **window) == SEND_AND_REGISTER
+    if has_started:
+        assert scene.start("a") == STARTED
+    else:
+        scene.log.wait(5)
+    assert scene.run(scene.calls["b"]) == CallRefused("app", "")
+    assert scene.start("b") == "window"
+    assert scene.start("a") == STARTED
+
+
 def test_registered_retry_is_pending_and_can_be_replaced(scene):
     scene.put("a")
     scene.start("a")

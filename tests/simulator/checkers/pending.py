@@ -24,6 +24,7 @@ from coord_core.protocol.pending import (
     REPLACED,
     SEND,
     CallPut,
+    CallRefused,
     CallsChanged,
     CallsTaken,
     DeleteCall,
@@ -60,6 +61,8 @@ class Made:
     has_started: bool = False
     has_ended: bool = False
     is_revoked: bool = False
+    #: Whether the cluster has refused its registration.  Its publisher then makes another call.
+    is_refused: bool = False
 
 
 class PendingChecks:
@@ -90,6 +93,8 @@ class PendingChecks:
                 self._add(put.path, Made(answer.ticket, put.call, answer.outcome, machine.time_ms + answer.delay_ms))
                 self.seen[answer.outcome] += 1
                 self.seen["joined"] += bool(put.window)
+            case PutCall(ticket=ticket), CallRefused() if ticket:
+                self._by_ticket[ticket].is_refused = True
             case KeepDuplicate() as keep, CallPut(outcome=outcome) if outcome in (KEPT, SEND):
                 if keep.version not in self._by_ticket:
                     self._add(keep.path, Made(keep.version, keep.call, outcome, machine.time_ms, is_duplicate=True))
@@ -169,6 +174,7 @@ class PendingChecks:
 
         # A call that its publisher has failed to send has replaced nothing.
         calls = [call for call in calls if not call.is_duplicate and (call.outcome in (KEPT, SEND) or call.given.id in self.sent)]
+        calls = [call for call in calls if not call.is_refused]
         if not calls:
             return
         last = calls[-1]

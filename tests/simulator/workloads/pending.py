@@ -180,7 +180,10 @@ class App:
         if answer.outcome == SEND and not is_sent:
             yield DeleteCall(message.path, message.id)
         if answer.outcome == SEND_AND_REGISTER and is_sent:
-            yield replace(put, call=message.as_call(is_kept=False), ticket=answer.ticket, delay_ms=answer.delay_ms)
+            registered = yield replace(put, call=message.as_call(is_kept=False), ticket=answer.ticket, delay_ms=answer.delay_ms)
+            if isinstance(registered, CallRefused):  # its window has closed meanwhile
+                number = next(self._numbers)
+                return (yield from self._put(replace(message, id=f"message {number}", task_id=f"task {number}")))
         return message
 
     def _reserve(self, message: Message) -> Activity:

@@ -266,7 +266,7 @@ class _Publisher:
 
     def _register(self, call: PendingCall, answer: CallPut) -> None:
         try:
-            self._put(call, answer.delay_ms / 1000, ticket=answer.ticket)
+            self.answer = self._put(call, answer.delay_ms / 1000, ticket=answer.ticket)
         except errors.CoordError as error:
             logger.warning("%s[%s] is sent, but may not replace the call before it: %s", self.task.name, self.task_id, error)
 
