@@ -193,3 +193,16 @@ def test_call_with_an_option_that_the_cluster_cannot_store_goes_through_the_brok
         sync.apply_async((7, "sent"), context=object())
     run_next(sync)
     assert ran == ["sent"]
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_call_that_the_next_beat_publishes_again_runs_once(sync, ran, has_run):
+    options = {"task_id": uuid.uuid4().hex, "headers": {"coord_entry": "tick", "coord_due": "2030-01-01T00:00:00+00:00"}}
+    with lock_of(sync, 7):
+        sync.apply_async((7, "due"), **options)
+    if has_run:
+        run_all(sync)
+    with lock_of(sync, 7):
+        result = sync.apply_async((7, "due"), **options)
+    run_all(sync)
+    assert (ran, result.result, pending_of(sync.app)) == (["due"], "due", [])

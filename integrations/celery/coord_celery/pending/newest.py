@@ -27,6 +27,7 @@ from coord_celery.cluster.paths import lock_path, pending_path, project_path
 from coord_celery.config.project import Project
 from coord_celery.errors import no_room, not_sent
 from coord_celery.messages.headers import (
+    DUE_HEADER,
     ENTRY_HEADER,
     GIVEN_ID_HEADER,
     MESSAGE_ID_HEADER,
@@ -97,6 +98,9 @@ def publish(task: Any, key: str, headers: dict[str, Any], options: dict[str, Any
 
     `send` lets Celery publish the call with these `options`; its keyword arguments replace them.
     """
+    if DUE_HEADER in headers and options.get("task_id"):
+        # The next beat may publish it again, and Redis cannot refuse a call that the cluster keeps.  So the two are copies.
+        headers = {**headers, MESSAGE_ID_HEADER: str(options["task_id"])}
     publisher = _Publisher(task, key, headers, options, delay_s, send)
     try:
         return publisher.publish()
