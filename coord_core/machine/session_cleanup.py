@@ -19,7 +19,7 @@ Rules:
 from collections import deque
 from collections.abc import Sequence
 
-from coord_core.machine.base.bounds import ENTRY_WORK_MAX, SLICE_EVERY_MS
+from coord_core.machine.base.bounds import ENTRY_WORK_MAX, PENDING_CHANGE_WORK, SLICE_EVERY_MS
 from coord_core.machine.base.entry import CurrentEntry
 from coord_core.machine.base.request_window import RequestWindow
 from coord_core.machine.base.resources import IncrementalCleanup, ResourceRegistry
@@ -47,7 +47,8 @@ class SessionCleanup:
         """Free what these attachments held, at once or in the next entries.  They have just ended together."""
         registry = self._registry
         load = sum(map(registry.load, ended))
-        if self._entry.version < VERSION_SLICED or load <= ENTRY_WORK_MAX:
+        keys_woken_max = min(load, len(self._entry.awaited_locks.callbacks))  # a pending call may wait for each lock
+        if self._entry.version < VERSION_SLICED or load + PENDING_CHANGE_WORK * keys_woken_max <= ENTRY_WORK_MAX:
             self._entry.effects.effort += load
             registry.attachments_ended(ended, answer)
             return

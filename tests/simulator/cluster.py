@@ -36,6 +36,7 @@ from tests.simulator.checkers.leases import LeaseChecks
 from tests.simulator.checkers.liveness import LivenessChecks
 from tests.simulator.checkers.mutual_exclusion import MutualExclusionChecks
 from tests.simulator.checkers.parking import ParkingChecks
+from tests.simulator.checkers.pending import PendingChecks
 from tests.simulator.checkers.refusals import RefusalChecks
 from tests.simulator.checkers.stability import StabilityChecks
 from tests.simulator.checkers.stop_first import StopFirstChecks
@@ -72,6 +73,7 @@ from tests.simulator.workloads.locks import (
     STREAMS,
     SharedRecords,
 )
+from tests.simulator.workloads.pending import App, draw_settings
 
 #: 32 hexadecimal digits, like a real cluster id.
 CLUSTER_ID = "5eed" * 8
@@ -100,6 +102,8 @@ class Checkers:
         self._has_parkers = mix.habits.parking_workers > 0
         self.jobs = JobChecks()
         self._has_job_workers = mix.habits.job_workers > 0
+        self.pending = PendingChecks()
+        self._has_pending_workers = mix.habits.pending_workers > 0
         self.barrier_checks = BarrierChecks(COUNTERS, READ_WRITE, [path for path, _ in BARRIERS])
         self._has_barrier_workers = mix.habits.barrier_workers > 0
         self.deliveries = DeliveryChecks()
@@ -159,6 +163,9 @@ class Checkers:
             self.parking.applied(machine, index, command, applied)
         if self._has_job_workers:
             self.jobs.applied(machine, index, command, applied)
+        if self._has_pending_workers:
+            self.pending.applied(machine, index, command, applied)
+            machine._pending.check()
         if self._has_barrier_workers:
             self.barrier_checks.applied(machine, index, command, applied)
         self.detached_sessions.applied(index, machine.time_ms, command, applied)
@@ -186,13 +193,14 @@ class Cluster:
         # Usually all nodes support the newest state machine version from the start.  In the other seeds, all or some of the nodes
         # are upgraded during the run.  A run with large clients always starts with the newest version, because before version 2,
         # removing a client with many locks blocks the whole cluster.  So does a run with consumer groups, whose commands the
-        # first version lacks.  A run with jobs is upgraded from the version of the last release.
+        # first version lacks.  A run with jobs or pending calls is upgraded from the version of the last release.
         releases = simulator.stream("releases")
         choice = releases.random()
-        needs_newest = mix.habits.large_clients or mix.habits.job_workers or mix.habits.consumers
+        has_jobs = mix.habits.job_workers or mix.habits.pending_workers
+        needs_newest = mix.habits.large_clients or has_jobs or mix.habits.consumers
         is_new = choice < 0.7 or needs_newest or mix.shared or mix.addressed
         version = VERSION_MAX if is_new else VERSION_FIRST
-        if mix.habits.job_workers and 0.7 <= choice < 0.95:
+        if has_jobs and 0.7 <= choice < 0.95:
             version = MACHINE_VERSION_MIN
         self._upgrade = RollingUpgrade(simulator, self, releases) if 0.7 <= choice < 0.95 and not mix.shared else None
         self._members = tuple(_make_member(number, version) for number in range(1, mix.nodes + 1))
@@ -200,10 +208,12 @@ class Cluster:
         self.all_checks = Checkers(self.nodes, self._initial_snapshot, mix, self.network)
         all_checks = self.all_checks
         told = all_checks.applied.acknowledged, all_checks.beliefs, all_checks.streams
+        app_rng = simulator.stream("pending")
         self.shared_records = SharedRecords(
             *told,
             parking=all_checks.parking,
             jobs=all_checks.jobs,
+            app=App(all_checks.pending, draw_settings(app_rng), app_rng, lambda: simulator.now_us // MILLISECOND),
             barrier_checks=all_checks.barrier_checks,
             deliveries=all_checks.deliveries,
         )

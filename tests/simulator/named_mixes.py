@@ -199,6 +199,13 @@ PARKING = replace(
 )
 #: The same for tasks that need a lock, a limit and a rate, or some of these.
 JOBS = replace(PARKING, habits=replace(PARKING.habits, think_us_max=100 * MILLISECOND, parking_workers=0, job_workers=3))
+#: Calls replace each other, wait in windows, and stand in for lost messages.  Their processes, the broker and the leaders fail.
+PENDING = replace(
+    PARKING,
+    kinds=(*PARKING.kinds, "leader isolate", "crash of all"),
+    every_us=900 * MILLISECOND,
+    habits=replace(PARKING.habits, think_us_max=SECOND, parking_workers=0, pending_workers=3),
+)
 #: Detached sessions pass from process to process and from attempt to attempt, with new leaders and frequent snapshots.
 DETACHED_SESSIONS = replace(
     SNAPSHOTS,
@@ -461,6 +468,7 @@ NAMED_MIXES = {
     "topics": TOPICS,
     "parking": PARKING,
     "jobs": JOBS,
+    "pending": PENDING,
     "relays": DETACHED_SESSIONS,
     "calls": CALLS,
     "gatherings": BARRIERS,

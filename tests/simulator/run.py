@@ -10,6 +10,7 @@ import msgspec
 
 from coord_core.client.session.session import Outcome
 from coord_core.errors import CoordError
+from coord_core.machine.base.bounds import SEND_PAUSE_MS_MAX
 from coord_core.protocol.barriers import BarrierInfo, BarrierState
 from coord_core.protocol.base import Owner
 from coord_core.protocol.elections import ElectionInfo, ElectionState
@@ -124,6 +125,8 @@ class Report:
     parking: dict[str, int] = field(default_factory=dict)
     #: The same for jobs (`JobChecks`).
     jobs: dict[str, int] = field(default_factory=dict)
+    #: The same for pending calls (`PendingChecks`).
+    pending: dict[str, int] = field(default_factory=dict)
     #: Numbers of events of detached sessions (`DetachedSessionChecks`).
     detached_sessions: dict[str, int] = field(default_factory=dict)
     #: Numbers of outcomes of calls between members (`CallOutcomes`).
@@ -215,6 +218,7 @@ class _Run:
             messages=shared_records.records.counts,
             parking=dict(shared_records.parking.seen),
             jobs=dict(shared_records.jobs.seen),
+            pending=dict(all_checks.pending.seen),
             detached_sessions=all_checks.detached_sessions.seen,
             calls=self._cluster.calls.seen,
             barrier_checks=all_checks.barrier_checks.seen,
@@ -291,6 +295,8 @@ class _Run:
         # Allow time for dead clients, which hold their locks for a TTL, and for requests that wait until their timeout.  A task
         # that is queued for a lock also waits for each earlier task that was delivered but never takes the lock.
         limit_us = (2 * self._cluster.ttl_ms + 20_000) * MILLISECOND
+        if self._mix.habits.pending_workers:  # the message of a key's last call may pause behind one that is lost
+            limit_us += SEND_PAUSE_MS_MAX * MILLISECOND
         self._wait_for(limit_us, lambda: not self._unfinished_work(), lambda: "; ".join(self._unfinished_work()))
 
     def _check_clients(self) -> None:

@@ -143,6 +143,8 @@ SEND_PAUSE_MS_MIN, SEND_PAUSE_MS_MAX = 1_000, 32_000
 OVERTAKEN_MS = 30_000
 #: Calls that have ended are handed out at multiples of this time.
 ENDED_BATCH_MS = 500
+#: Changing a key takes as long as changing this many other items (ENTRY_WORK_MAX), or firing this many timers.
+PENDING_CHANGE_WORK = 8
 #: One `ResendCalls` passes over at most this many calls whose jobs are parked.
 PARKED_SKIPPED_MAX = 200
 

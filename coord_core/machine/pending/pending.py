@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from coord_core.machine.base import failures
-from coord_core.machine.base.bounds import NUMBER_MAX
+from coord_core.machine.base.bounds import NUMBER_MAX, PENDING_CHANGE_WORK
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
 from coord_core.machine.base.sessions import Attachment
@@ -65,7 +65,7 @@ _LISTED_BYTES = 64
 
 
 class Pending(WithoutHolders):
-    __slots__ = ("_entry", "_names", "_values", "tables")
+    __slots__ = ("_entry", "_names", "_timers", "_values", "tables")
 
     named = Key
     watched: Mapping[str, StateOf] = {}
@@ -73,6 +73,7 @@ class Pending(WithoutHolders):
     def __init__(self, context: Context, values: Values) -> None:
         self._entry = context.entry
         self._names = context.names
+        self._timers = context.timers
         self._values = values
         self.tables = PendingTables(context)
         values.on_value_ended = self._on_value_ended
@@ -184,6 +185,8 @@ class Pending(WithoutHolders):
         key = self.tables.find(path)
         if key is None or not key.is_duplicate:
             return
+        if has_expired:
+            self._timers.count_as(PENDING_CHANGE_WORK)
         (call,) = key.calls
         with self.tables.changing(key):
             key.remove(call)

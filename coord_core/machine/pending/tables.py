@@ -9,7 +9,13 @@ from functools import partial
 from itertools import takewhile
 
 from coord_core.machine.base import failures
-from coord_core.machine.base.bounds import ENDED_BATCH_MS, PENDING_BYTES_MAX, PENDING_KEYS_KEPT, PENDING_MESSAGES_MAX
+from coord_core.machine.base.bounds import (
+    ENDED_BATCH_MS,
+    PENDING_BYTES_MAX,
+    PENDING_CHANGE_WORK,
+    PENDING_KEYS_KEPT,
+    PENDING_MESSAGES_MAX,
+)
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.sorted_list import SortedList
 from coord_core.machine.locks.locks import Lock
@@ -24,8 +30,6 @@ type Place = tuple[str, str, int, int, int, str]
 
 #: The size that a call counts besides its message and its texts.
 _CALL_BYTES = 256
-#: Changing a key takes as long as changing this many other items.
-_WORK_PER_CHANGE = 4
 
 _CHANGED = OutboxChanged()
 
@@ -89,7 +93,7 @@ class PendingTables:
     @contextmanager
     def changing(self, key: Key) -> Iterator[None]:
         self._names.will_change(key.name, key)
-        self._entry.effects.work += _WORK_PER_CHANGE
+        self._entry.effects.work += PENDING_CHANGE_WORK
         before = self._remove(key)
         yield
 

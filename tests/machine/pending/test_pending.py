@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from coord_core.machine.base.bounds import ENDED_BATCH_MS, SEND_PAUSE_MS_MAX, SEND_PAUSE_MS_MIN
+from coord_core.machine.base.bounds import ENDED_BATCH_MS, ENTRY_WORK_MAX, PENDING_CHANGE_WORK, SEND_PAUSE_MS_MAX, SEND_PAUSE_MS_MIN
 from coord_core.protocol.base import Owner
 from coord_core.protocol.jobs import LOCK, AcquireAll, AllGranted, Need, Wait
 from coord_core.protocol.parking import MESSAGE_BYTES_MAX
@@ -37,6 +37,7 @@ from coord_core.protocol.pending import (
     SettleCalls,
     TakeCalls,
 )
+from coord_core.protocol.values import ValueSet
 from tests.machine.driver import OWNER, Log, code
 
 STARTED = "started"
@@ -648,3 +649,30 @@ def test_call_that_a_lost_message_has_replaced_ends_when_its_key_is_forgotten(sc
     scene.put("other", path="/other")
     assert scene.ended() == {"a": REPLACED}
     assert scene.log.machine.pending_usage() == (0, 0)
+
+
+# --- the work of one entry -------------------------------------------------------------------------------------------------------
+
+#: More keys than one entry may change.
+MANY = 2 * ENTRY_WORK_MAX // PENDING_CHANGE_WORK
+
+
+def test_duplicates_whose_values_expire_together_end_in_several_entries(scene):
+    scene.log.check_every = 500
+    for number in range(MANY):
+        version = scene.run(ValueSet(f"/{number}", b"", 100)).version
+        scene.run(KeepDuplicate(f"/{number}", version, "/outbox", scene.request("a").call))
+    works = [scene.log.wait(100).work for _ in range(8)]
+    assert max(works) <= ENTRY_WORK_MAX
+    assert scene.log.machine.pending_usage() == (0, 0)
+
+
+def test_keys_that_wait_for_the_locks_of_one_session_go_on_in_several_entries(scene):
+    scene.log.check_every = 500
+    holder = scene.log.open()
+    for number in range(MANY):
+        holder.hold(f"/lock/{number}")
+        scene.put("a", path=f"/{number}", lock=f"/lock/{number}")
+    works = [holder.expire().work, *(scene.log.wait(100).work for _ in range(4))]
+    assert max(works) <= ENTRY_WORK_MAX + PENDING_CHANGE_WORK
+    assert sum(len(scene.take()) for _ in range(MANY // CALLS_MAX + 1)) == MANY

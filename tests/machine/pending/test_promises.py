@@ -1,7 +1,6 @@
 """The promises of pending calls (`tests/simulator/checkers/pending.py`), with publishers, a broker, a dispatcher and workers."""
 
 from collections import Counter
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -40,10 +39,10 @@ class World:
     def finish(self):
         """End all faults, and check the promises when nothing is left to do."""
         self.deaths = 0.0
-        self.app.settings = replace(self.app.settings, faults=0.0)
+        self.app.heal()
         self.wait(4_000)
         for _ in range(300):
-            if not (self.app.broker or self.checks.unfinished()):
+            if self.app.is_drained:
                 break
             self.wait(1_000)
         assert self.checks.unfinished() == []

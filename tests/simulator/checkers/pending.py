@@ -79,6 +79,8 @@ class PendingChecks:
         self._finished: set[str] = set()
         self._requests: set[tuple[int, int]] = set()
         self._machine: Machine | None = None
+        #: The last answer of `unfinished`, and what it depends on.  The simulator asks after each event.
+        self._unfinished: tuple[object, list[str]] = None, []
 
     def applied(self, machine: Machine, index: int, command: Command, applied: Applied) -> None:
         self._machine = machine
@@ -159,6 +161,12 @@ class PendingChecks:
         """Return what has yet to happen.  It must be nothing, some time after the last call and the last fault."""
         if self._machine is None:
             return []
+        state = self._machine.index, len(self.sent), len(self.lost)
+        if state != self._unfinished[0]:
+            self._unfinished = state, self._find_unfinished()
+        return self._unfinished[1]
+
+    def _find_unfinished(self) -> list[str]:
         found = [f"the outbox has {route}" for route in self._machine.query(OutboxInfo(OUTBOX)).routes]
         for path, calls in self.calls.items():
             found += (f"call {call.ticket} of {path} {fault}" for call, fault in self._faults(path, list(calls.values())))

@@ -18,6 +18,7 @@ from tests.support.tiers import more, slow
 MIXES_OF_EVERY_BUILD = {
     "membership",
     "parking",
+    "pending",
     "relays",
     "revocations",
     "lost detached leases",

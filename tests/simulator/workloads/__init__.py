@@ -6,6 +6,7 @@
 - `barriers`: counters, barriers and read-write locks.
 - `streams`: watches, elections and groups.
 - `topics`, `consumer_groups`, `parking`, `jobs`: messages and parked work.
+- `pending`: calls that the cluster keeps until they start, with their publishers, dispatchers and workers.
 - `calls`: calls between members of a group.
 - `attachments`, `detached_sessions`: sessions that several processes use, at the same time or one after the other.
 - `detached_leases`: processes that work under a grant of a detached session, and extend it.

@@ -19,12 +19,13 @@ from tests.simulator.workloads.consumer_groups import GroupConsumer
 from tests.simulator.workloads.jobs import JobWorker
 from tests.simulator.workloads.locks import Habits, SharedRecords, Worker
 from tests.simulator.workloads.parking import ParkingWorker
+from tests.simulator.workloads.pending import PendingWorker
 from tests.simulator.workloads.revocations import RevokedHolder, Revoker
 from tests.simulator.workloads.streams import StreamWorker
 
 WORKERS = 2
 
-type Thread = Worker | StreamWorker | ClaimWorker | ParkingWorker | CallWorker | GroupConsumer
+type Thread = Worker | StreamWorker | ClaimWorker | ParkingWorker | PendingWorker | CallWorker | GroupConsumer
 
 
 class ProcessFamily:
@@ -75,6 +76,9 @@ class ProcessFamily:
         self.workers += [
             kind(self.parent, self._shared_records, self._habits, self._parking_rng)
             for kind in [ParkingWorker] * self._habits.parking_workers + [JobWorker] * self._habits.job_workers
+        ]
+        self.workers += [
+            PendingWorker(self.parent, self._shared_records, self._parking_rng) for _ in range(self._habits.pending_workers)
         ]
         self.workers += [
             CallWorker(self.parent, self._shared_records, self._calls, self._habits, self._calls_rng)

@@ -29,6 +29,7 @@ from tests.simulator.checkers.streams import StreamChecks
 from tests.simulator.client import ClientProcess
 from tests.simulator.history import History
 from tests.simulator.simulator import MILLISECOND, Violation
+from tests.simulator.workloads.pending import App
 from tests.simulator.workloads.topics import TopicWorker
 
 type Registers = History[models.RegisterAction, models.RegisterOutcome]
@@ -70,6 +71,8 @@ class SharedRecords:
     records: RecordChecks = field(default_factory=RecordChecks)
     parking: ParkingChecks = field(default_factory=ParkingChecks)
     jobs: JobChecks = field(default_factory=JobChecks)
+    #: The broker and the activities of pending calls.
+    app: App | None = None
     barrier_checks: BarrierChecks = field(default_factory=BarrierChecks)
     deliveries: DeliveryChecks = field(default_factory=DeliveryChecks)
     registers: Registers = field(default_factory=History)
@@ -130,6 +133,8 @@ class Habits:
     parking_workers: int = 0
     #: Threads of a process that run tasks with several needs (`jobs`).
     job_workers: int = 0
+    #: Threads of a process that make, send and run pending calls (`pending`).
+    pending_workers: int = 0
     #: Number of jobs that pass from process to process (`detached_sessions`).
     detached_jobs: int = 0
     #: The kinds of resources under which processes work with the leases of a detached session (`detached_leases`).

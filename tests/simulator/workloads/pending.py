@@ -5,16 +5,19 @@ dropped at any `yield`, as if its process had died.  `PendingWorker` runs them i
 `tests/machine/pending/test_promises.py` on a single state machine.
 """
 
+import dataclasses
 import random
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from itertools import count
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
 
-from coord_core.protocol.base import Owner
+from coord_core.client.session.session import Outcome, SessionState
+from coord_core.errors import CoordError
+from coord_core.protocol.base import Owner, QueryStruct
 from coord_core.protocol.jobs import LOCK, AcquireAll, AllGranted, Need
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
@@ -37,6 +40,11 @@ from coord_core.protocol.pending import (
 )
 from coord_core.protocol.values import ValueGet, ValueSet, ValueWritten
 from tests.simulator.checkers.pending import COPY, OUTBOX, PendingChecks, done_path
+from tests.simulator.client import ClientProcess
+from tests.simulator.simulator import MILLISECOND
+
+if TYPE_CHECKING:
+    from tests.simulator.workloads.locks import SharedRecords
 
 type Activity = Generator[Any, Any]
 
@@ -44,6 +52,8 @@ type Activity = Generator[Any, Any]
 REPLACE, DEBOUNCE, SINGLETON = "replace", "debounce", "singleton"
 
 DONE_MS = 3_600_000
+#: The number of calls in a simulation.  All must be done soon after the faults are healed.
+CALLS_MADE_MAX = 400
 
 
 @dataclass(frozen=True)
@@ -111,10 +121,19 @@ class App:
         self._numbers = count(1)
         #: The messages in the broker by their delivery tags, each with the time from which a worker can get it.
         self.broker: dict[int, tuple[int, Message]] = {}
+        #: The numbers of calls, and of messages that the broker has accepted.
+        self.made = 0
         self.published = 0
 
     def _happens(self, share: float) -> bool:
         return self._rng.random() < share
+
+    @property
+    def is_drained(self) -> bool:
+        return not (self.broker or self.checks.unfinished())
+
+    def heal(self) -> None:
+        self.settings = dataclasses.replace(self.settings, faults=0.0)
 
     # --- the broker --------------------------------------------------------------------------------------------------------------
 
@@ -152,6 +171,7 @@ class App:
         return f"{self._rng.choice((REPLACE, DEBOUNCE, SINGLETON))}/{self._now_ms() // 3_000}"
 
     def call(self, key: str) -> Activity:
+        self.made += 1
         number = next(self._numbers)
         expires_ms = self._now_ms() + self._rng.randint(200, 4_000) if self._happens(self.settings.expiring) else 0
         message = Message(f"message {number}", f"task {number}", key, expires_ms)
@@ -263,3 +283,77 @@ class App:
         if is_retried:
             yield PutCall(retry.path, OUTBOX, retry.as_call(is_kept=False), ("app",), 300, ticket=retry.ticket, is_retry=True)
         return True
+
+
+class PendingWorker:
+    """One thread of a process.  It drops its activity at any error of the cluster."""
+
+    def __init__(self, process: ClientProcess, shared_records: SharedRecords, rng: random.Random) -> None:
+        self._process = process
+        self._shared_records = shared_records
+        self._app = shared_records.app
+        self._rng = rng
+        self._doing = ""
+
+    @property
+    def doing(self) -> str:
+        """A description of what this thread does; empty if it is idle."""
+        if self._shared_records.is_finishing and not self._app.is_drained:
+            return "; ".join(self._app.checks.unfinished()[:3]) or f"drain {len(self._app.broker)} messages"
+        return self._doing
+
+    def start(self) -> None:
+        self._schedule_next_action()
+
+    def finish_work(self) -> None:
+        """The thread continues until all calls are done, and there are no new ones."""
+        self._app.heal()
+
+    def _schedule_next_action(self) -> None:
+        self._doing = ""
+        self._process.later(self._rng.randint(1, 150) * MILLISECOND, self._start_action)
+
+    def _start_action(self) -> None:
+        if self._process.session.state is SessionState.CLOSED:
+            return
+        app, choice = self._app, self._rng.random()
+        makes_calls = not self._shared_records.is_finishing and app.made < CALLS_MADE_MAX
+        if makes_calls and choice < 0.001:
+            app.purge()
+        if makes_calls and choice < 0.2:
+            self._step(app.call(app.draw_key()), None)
+        elif choice < 0.8:
+            self._step(app.work(), None)
+        elif not (self._shared_records.is_finishing and app.is_drained):
+            self._step(app.dispatch(), None)
+        else:
+            self._schedule_next_action()
+
+    def _step(self, activity: Activity, answer: Outcome | None) -> None:
+        def then(outcome: Outcome) -> None:
+            if isinstance(outcome, CoordError):
+                self._app.checks.seen[f"error: {type(outcome).__name__}"] += 1
+                self._schedule_next_action()
+            else:  # later, because the session must not be called from its own callback
+                self._process.later(MILLISECOND, self._step, activity, outcome)
+
+        request = _next_request(activity, answer)
+        self._doing = f"{request}"
+        try:
+            if request is None:
+                self._schedule_next_action()
+            elif isinstance(request, int):
+                self._process.later(request * MILLISECOND, self._step, activity, None)
+            elif isinstance(request, QueryStruct):
+                self._process.ask(request, then)
+            else:
+                self._process.call(request, then)
+        except CoordError as error:
+            then(error)
+
+
+def _next_request(activity: Activity, answer: Outcome | None) -> Any:
+    try:
+        return activity.send(answer)
+    except StopIteration:
+        return None
