@@ -168,6 +168,9 @@ def _cancel(it: Everything) -> GeneratedRequest:
 
 
 def _limit_wait(it: Everything) -> GeneratedRequest:
+    if it.random.random() < 0.6:
+        process, request = it.waiting()
+        return process, LimitWait(request, it.random.choice((0, 10, 100, 1000)))
     earlier = it.last(it.random.choice((LockAcquire, SemaphoreAcquire, ReadWriteAcquire, ElectionEnter)))
     request = RequestNumber(max(1, earlier.process.last_request - it.random.randrange(3)))
     return earlier.process, LimitWait(request, it.random.choice((0, 10, 100, 1000)))

@@ -261,6 +261,13 @@ class Everything:
             raise NoEarlierOperation
         return self.random.choice(found[-4:])
 
+    def waiting(self) -> tuple[Process, RequestNumber]:
+        """Return a request that waits for its response, with its process.  Raises `NoEarlierOperation`."""
+        if not self._waiting:
+            raise NoEarlierOperation
+        attachment, request = self.random.choice(list(self._waiting))
+        return self._waiting[attachment, request][0], RequestNumber(request)
+
     # --- receiving responses ------------------------------------------------------------------------------------------------------
 
     def deliver_responses(self, index: LogIndex, command: Command, applied: Applied) -> None:
