@@ -20,7 +20,7 @@ INTERNAL = {
         definition.* events.bootsteps events.buffer events.calling events.calls events.consumers events.details
         events.dispatcher events.event_types events.handlers events.logs events.recorder events.records
         events.handover events.settings messages messages.* pool pool.* publishing.*
-        reservations reservations.* running.*
+        pending pending.* reservations reservations.* running.*
         tasks.* throttled_log waiting.* watching watching.* worker.* workflows workflows.*
     """,
     "coord_airflow": """

@@ -96,7 +96,9 @@ def test_call_before_a_revoked_one_runs(sync, ran):
     assert ran == ["b"]
 
 
-def test_call_is_not_given_up_for_one_that_expires_first(sync, ran):
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_call_is_not_given_up_for_one_that_expires_first(app, sync, ran, protocol):
+    app.conf.task_protocol = protocol
     sync.delay(7, "lasting")
     sync.apply_async((7, "expiring"), expires=3600)
     run_next(sync)

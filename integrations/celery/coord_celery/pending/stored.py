@@ -68,7 +68,10 @@ def pending_calls(client: Client) -> PendingCalls:
 
 def message_of(outgoing: Outgoing) -> TaskMessage:
     """Return the message that Celery is about to publish."""
-    return TaskMessage.of_publish(outgoing.body, outgoing.options)
+    message = TaskMessage.of_publish(outgoing.body, outgoing.options)
+    if isinstance(outgoing.body, dict):  # with `task_protocol = 1`, only the body has the expiry
+        return message.with_headers({"expires": outgoing.body.get("expires")})
+    return message
 
 
 def describe(task: Task, path: str, message: TaskMessage, *, message_id: str, task_id: str, can_wait: bool = True) -> PendingCall:
