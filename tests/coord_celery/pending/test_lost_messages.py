@@ -153,9 +153,11 @@ def test_newest_call_is_sent_again_and_runs_once(declare, ran, probe, options, i
 
 
 @pytest.mark.more
-def test_duplicate_of_an_expired_task_runs_as_a_call_of_its_own(app, declare, ran):
-    sync = declare()
-    first = sync.apply_async((7, "expired"), expires=3)
+@pytest.mark.parametrize(("queued_ttl", "expires", "state"), [(3600, 3, states.REVOKED), (3, 3600, states.PENDING)])
+def test_duplicate_of_an_expired_task_runs_as_a_call_of_its_own(app, declare, ran, queued_ttl, expires, state):
+    """RabbitMQ drops an expired message, so no worker ends its result.  A task that has only outlasted its key may still run."""
+    sync = declare(queued_ttl=queued_ttl)
+    first = sync.apply_async((7, "expired"), expires=expires)
     if sync.delay(7, "duplicate").id != first.id:
         pytest.skip("the machine has stalled")
     take(sync)
@@ -163,7 +165,7 @@ def test_duplicate_of_an_expired_task_runs_as_a_call_of_its_own(app, declare, ra
     (message,) = until(lambda: outbox.serve() is not None and take_all(sync), "the duplicate is sent")
     assert (message.headers["expires"], message.headers["id"] == first.id) == (None, False)
     run(sync, message)
-    assert ran == ["duplicate"]
+    assert (ran, first.state) == (["duplicate"], state)
 
 
 def test_revoking_the_queued_task_deletes_the_pending_call(app, declare, probe):

@@ -20,6 +20,7 @@ from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 
+from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster import revoked
 from coord_celery.cluster.paths import outbox_lock_path
 from coord_celery.config.project import Project
@@ -239,6 +240,7 @@ class Outbox:
         message = self._message_of(call)
         ticket = Ticket.from_headers(message.headers)
         if call.end == EXPIRED:
+            self._store_expiry(route, message)
             message = duplicate.as_own_call(message)
         if call.end == REVOKED:  # the console keeps no record, and that of `revoke` may have expired
             task_id = str(message.headers.get("id") or message.options.get("correlation_id"))
@@ -253,14 +255,10 @@ class Outbox:
         task = self._app.tasks.get(route.task)
         if task is None or "id" not in message.headers:  # with `task_protocol = 1`, only the body has the id
             return False
-        options = message.options
-        delivery_info = {name: options.get(name) for name in ("exchange", "routing_key")}
-        fields = {name: options.get(name) for name in ("reply_to", "correlation_id")}
-        request = Context(message.headers, delivery_info=delivery_info, **fields)
+        request = _request_of(message)
         backend = task.backend
         try:
-            is_readable = not isinstance(backend, DisabledBackend | RPCBackend)
-            if not (is_readable and backend.get_state(request.id) in states.READY_STATES):
+            if not (_is_readable(backend) and backend.get_state(request.id) in states.READY_STATES):
                 backend.mark_as_done(request.id, None, request=request)
         except Exception as error:  # noqa: BLE001 - each result backend has its own
             self._log.warning(
@@ -268,3 +266,29 @@ class Outbox:
             )
             return False
         return True
+
+    def _store_expiry(self, route: Route, copy: TaskMessage) -> None:
+        """End the result that an expired task shares with its duplicates.  RabbitMQ gives no worker an expired message."""
+        task = self._app.tasks.get(route.task)
+        if task is None or not duplicate.has_task_expired(copy):
+            return
+        request = _request_of(copy)
+        if ignores_result(task, request) and not task.store_errors_even_if_ignored:
+            return
+        backend = task.backend
+        try:
+            if not _is_readable(backend) or backend.get_state(request.id) in (states.PENDING, states.RETRY):
+                backend.mark_as_revoked(request.id, "expired", request=request)
+        except Exception as error:  # noqa: BLE001 - each result backend has its own
+            self._log.warning("task %s has expired, but its result cannot be stored: %s", request.id, type(error).__name__)
+
+
+def _request_of(message: TaskMessage) -> Context:
+    """Return as much of a worker's request as a result backend needs."""
+    delivery_info = {name: message.options.get(name) for name in ("exchange", "routing_key")}
+    fields = {name: message.options.get(name) for name in ("reply_to", "correlation_id")}
+    return Context(message.headers, delivery_info=delivery_info, **fields)
+
+
+def _is_readable(backend: object) -> bool:
+    return not isinstance(backend, DisabledBackend | RPCBackend)

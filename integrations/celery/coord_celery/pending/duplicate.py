@@ -50,6 +50,9 @@ _FOLLOWER_OPTIONS = ("link", "link_error", "chain", "chord", "stamped_headers")
 #: With its headers, a body of this size may be too large for the cluster.
 _LARGE_BYTES = MESSAGE_BYTES_MAX // 2
 
+#: By how many seconds a publisher's clock may be ahead of a dispatcher's.
+_CLOCK_SKEW_S = 60.0
+
 #: For how many seconds a process relies on a pending call that it has seen.  The cluster forgets one after many copies.
 _KNOWN_S = 60.0
 #: Maximum number of reservations in `_known`.  A full cache is cleared.
@@ -193,6 +196,14 @@ def _may_send_now(task: Task, reservation: Reservation, queued: QueuedTask) -> b
 def is_still_reserved(task: Task, reservation: Reservation) -> bool:
     found = task.app.coord_link.client().value(reservation.path).get()
     return found is not None and found.version == reservation.version
+
+
+def has_task_expired(copy: TaskMessage) -> bool:
+    """Return whether a reservation has ended because its task has expired.  After `queued_ttl`, the task may still run."""
+    expires = copy.headers.get("expires")
+    if not expires:
+        return False
+    return datetime.fromisoformat(expires).timestamp() <= time.time() + _CLOCK_SKEW_S
 
 
 def as_own_call(copy: TaskMessage) -> TaskMessage:
