@@ -165,7 +165,8 @@ class Outbox:
             if each.ended_ms is not None and each.ended_ms <= state.now_ms:
                 self._finish_ended(each.route, route)
         except (QueueDown, errors.LimitExceeded) as error:
-            self._log.warning("calls of %s cannot be sent to their queue, trying again: %s", route.task, error)
+            queue = route.queue or route.routing_key
+            self._log.warning("calls of %s cannot be sent to the queue %s, trying again: %s", route.task, queue, error)
             now_s = time.monotonic()
             since_s, _ = self._down.get(each.route, (now_s, 0.0))
             self._down[each.route] = since_s, now_s + max(PAUSE_S, _PAUSE_FACTOR * (now_s - started_s))
