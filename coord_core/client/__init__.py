@@ -10,7 +10,7 @@
 - `url`: parses the URL.  `token`: reads the access token, and reloads it if its file has changed.
 - `detached`: names sessions that outlive their process.  `view`: the public view of a session.
 - `for_plugins`: the internal names that the plugins and the console may use.  `jobs`: takes several locks and rates at once.
-  `deliveries`: consumes a parking lot, and can leave deliveries stalled.
+  `deliveries`: consumes a parking lot, and can leave deliveries stalled.  `pending`: the pending calls of Celery's keys.
 - `wait_limit`: limits the time for which a thread waits, over several blocking calls.
 - `arguments`: validates arguments.  `path_templates`: fills them into the path of a decorator.
 - `forms`: decorators that configure the blocking form of a method.  `lock_habits`: warnings for users of other libraries' locks.
