@@ -11,7 +11,9 @@ import coord_core
 from coord_core.access import Role
 from coord_core.access.entries import hash_of
 from coord_core.cli.exits import Exit
+from coord_core.client.pending import PendingCalls
 from coord_core.protocol.bus import SECRET_BYTES, station_of
+from coord_core.protocol.pending import PendingCall
 from coord_core.server.auth import credential_reloader
 from tests.access.table import ROWS, documented_roles
 from tests.support.access_cluster import Cluster, work
@@ -116,6 +118,10 @@ def take_parked(cluster: Cluster, token: str) -> None:
         assert next(iter(pieces)).id == "1"
 
 
+def pending_calls(cluster: Cluster, token: str) -> PendingCalls:
+    return PendingCalls(cluster.client(token), cluster.path("outbox"))
+
+
 def detach(cluster: Cluster, token: str) -> None:
     with coord_core.Client(cluster.url(token), detached=coord_core.Detached(cluster.path())) as client:
         client.lock(cluster.path()).acquire()
@@ -154,7 +160,9 @@ ACTIONS: dict[str, dict[str, Action]] = {
     "see names of locks, elections, groups and topics on the web page": {
         "page": see_names_on_page,
     },
-    "see locks, elections, groups and parked work": {
+    "see locks, elections, groups, parked work and pending calls": {
+        "pending": lambda cluster, token: pending_calls(cluster, token).key(cluster.path()),
+        "outbox": lambda cluster, token: pending_calls(cluster, token).routes(),
         "holder": lambda cluster, token: cluster.client(token).lock(cluster.path()).holder(),
         "leader": lambda cluster, token: cluster.client(token).election(cluster.path()).leader(),
         "members": lambda cluster, token: cluster.client(token).group(cluster.path()).members(),
@@ -197,6 +205,14 @@ ACTIONS: dict[str, dict[str, Action]] = {
     "park work, and get it back": {
         "park": lambda cluster, token: cluster.client(token).parking(cluster.path()).park("k", "1", b"", lock=cluster.path()),
         "consume": take_parked,
+    },
+    "make, read, send and delete pending calls": {
+        "put": lambda cluster, token: pending_calls(cluster, token).put(
+            cluster.path(), PendingCall("1", "task", "route"), ["shop"]
+        ),
+        "messages": lambda cluster, token: list(pending_calls(cluster, token).keys(cluster.path(), with_messages=True)),
+        "take": lambda cluster, token: pending_calls(cluster, token).take("route"),
+        "delete": lambda cluster, token: pending_calls(cluster, token).delete(cluster.path(), "1"),
     },
     "continue a detached session": {"client": detach},
     "break a lock": {
