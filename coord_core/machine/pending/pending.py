@@ -108,6 +108,8 @@ class Pending(WithoutHolders):
 
         is_idle = key is None or not key.calls
         if is_idle and not (call.has_window or delay_ms or self.tables.is_locked(call.given)):
+            if key is not None and key.started:  # a publish that fails must not replace the retry or the repeat of that run
+                return CallPut(SEND_AND_REGISTER, call.ticket)
             call.forget_message()
             self._add(key, operation, call)
             return CallPut(SEND, call.ticket)

@@ -15,7 +15,7 @@ from coord_celery.bootsteps import CoordStep
 from coord_celery.definition.limit import starts_a_second
 from coord_celery.waiting.parking import parking_path
 
-from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, take_due
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, send_pending, take, take_due
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
@@ -160,17 +160,19 @@ def test_rate_limit_can_be_given_per_day():
         (singleton_task, {"on_conflict": "join"}),
         (singleton_task, {"on_duplicate": "replace"}),
         (singleton_task, {"until": "start", "cooldown": 60}),
-        (singleton_task, {"debounce": 1}),
+        (singleton_task, {"debounce": 0.01}),
     ],
 )
 def test_task_holds_no_lock_while_it_waits_for_a_limit_that_another_program_holds(make, client, ran, decorator, options):
     pull = make(decorator, "pull", limits=[REPOSITORY], **options)
     with client.lock("/repository/acme/shop") as grant:
         result = pull.delay("acme/shop")
+        send_pending(pull.app)
         run_next(pull)
         assert (result.state, result.info["key"]) == ("WAITING", "/repository/acme/shop")
         assert [row.path.rpartition("/")[2] for row in client.list_locks("/").rows] == ["shop"]
         pull.delay("other")
+        send_pending(pull.app)
         run_next(pull)
     resume(pull)
     assert ran == ["pull other", "pull acme/shop"]

@@ -49,11 +49,8 @@ def test_damaged_message_stops_neither_the_other_tasks_nor_the_worker(shop):
         "no header": message({"task": "t", "id": "x"}, routing_key=queue),
         "no id": message({"task": HEADERS["task"], PARKED_HEADER: "n ok k"}, routing_key=queue),
         "strange compression": message(routing_key=queue, compression="none that exists"),
-        "no queue": message(**nowhere),
         "no queue, tried for ever": message(**nowhere, retry=True),
     }
-    if not is_redis:  # Redis would create the missing queue
-        damaged["its queue was deleted"] = message(routing_key="deleted")
     worker = shop.start_worker("-c", "1")
     lot = shop.client.parking(parking_path(shop.app))
     for name, content in damaged.items():

@@ -139,7 +139,7 @@ def test_publisher_sends_the_call_of_an_idle_key_and_the_cluster_keeps_its_id(sc
     assert scene.log.machine.pending_usage() == (0, 0)
     assert scene.start("a") == STARTED
     assert scene.states() == {}
-    assert scene.put("b") == SEND
+    assert scene.put("b") == SEND_AND_REGISTER
 
 
 def test_newest_call_replaces_the_others_and_each_kept_one_ends(scene):
@@ -161,6 +161,8 @@ def test_started_call_starts_again_only_until_a_later_one_comes(scene):
     scene.put("a")
     assert [scene.start("a"), scene.start("a")] == [STARTED, STARTED]
     scene.put("b")
+    assert scene.start("a") == STARTED  # the publish of "b" may fail
+    scene.register("b")
     assert scene.start("a") == "b"
     assert scene.start("b") == STARTED
     assert scene.start("a") == "b"
