@@ -101,7 +101,9 @@ class Outboxes(WithoutHolders):
         """Mark a call that is due as sent.  Return None if it has to wait for its lock, or no copy can be sent."""
         now_ms = self._entry.time_ms
         is_copy = call.was_sent
-        has_waited = not is_copy and (key.has_waited or key.is_starved or call.due_ms > call.since_ms)
+        was_held_back = key.has_waited or key.is_starved
+        was_delayed = call.due_ms > call.since_ms
+        has_waited = not is_copy and (was_held_back or was_delayed)
         may_be_sent = not is_copy or write_marker(self._values, call.given) is None
 
         with self._tables.changing(key):
@@ -150,7 +152,9 @@ class Outboxes(WithoutHolders):
         for name in operation.returned:
             key = self._tables.find(name.path)
             call = None if key is None else key.find(name.ticket)
-            if key is not None and call is not None and key.outbox == operation.path and call.given.message:
+            if key is None or call is None:
+                continue
+            if key.outbox == operation.path and call.given.message:
                 with self._tables.changing(key):
                     call.sent_ms = None
                 tickets.append(name.ticket)

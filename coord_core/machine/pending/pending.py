@@ -107,7 +107,8 @@ class Pending(WithoutHolders):
             return CallRefused(operation.projects[0], _task_id_of(window))
 
         is_idle = key is None or not key.calls
-        if is_idle and not (call.has_window or delay_ms or self.tables.is_locked(call.given)):
+        has_to_wait = call.has_window or delay_ms or self.tables.is_locked(call.given)
+        if is_idle and not has_to_wait:
             if key is not None and key.started:  # a publish that fails must not replace the retry or the repeat of that run
                 return CallPut(SEND_AND_REGISTER, call.ticket)
             call.forget_message()
