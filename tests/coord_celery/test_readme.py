@@ -81,7 +81,7 @@ def test_settings_table_in_the_docs_lists_every_setting():
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    "page", ["README.md", "duplicates.md", "failures.md", "hooks.md", "limits.md", "signing.md", "workflows.md"]
+    "page", ["README.md", "duplicates.md", "failures.md", "hooks.md", "keys.md", "limits.md", "signing.md", "workflows.md"]
 )
 def test_examples_run(page, tmp_path):
     """Examples with a file name are written to files, others run in one program.  All pages use the files of the README."""

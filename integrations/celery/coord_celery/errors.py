@@ -6,6 +6,8 @@
         +-- SingletonConflict     at run: another task has the key (on_conflict="fail")
         +-- LockLost              during the run: another run may have started (also a coord_core LockLost)
         +-- CoordUnavailable      coord did not answer (also a coord_core Unavailable)
+    TypeError
+    +-- KeyArgumentError          coord cannot calculate the key of a call
 
 Celery transports exceptions in two ways: pickled, and in JSON result backends as `(class, args)`, from which it calls `cls(*args)`.
 Both work because `args` are exactly the constructor's arguments, and plain values.
@@ -15,7 +17,7 @@ from typing import Any
 
 from coord_core import errors
 
-__all__ = ["CoordUnavailable", "DuplicateTask", "LockLost", "SingletonConflict", "SingletonError"]
+__all__ = ["CoordUnavailable", "DuplicateTask", "KeyArgumentError", "LockLost", "SingletonConflict", "SingletonError"]
 
 
 class SingletonError(errors.CoordError):
@@ -101,6 +103,14 @@ class CoordUnavailable(SingletonError, errors.Unavailable):
     """
 
     _summary = "coord is unavailable"
+
+
+class KeyArgumentError(TypeError):
+    """coord cannot calculate the key of a call, for example because an argument of the key is not found.
+
+    `delay` and `apply_async` raise it, and send nothing.  A task that was sent with `send_task` fails with it, and its body is not
+    called.  The same call always has this error, so it is not tried again.  The message says what to change.
+    """
 
 
 def not_sent(task_name: str, key: str, cause: errors.CoordError) -> CoordUnavailable:
