@@ -7,7 +7,7 @@ may see and do, and keeps all state: several consoles can run, and each can answ
 - `certificate`: its certificate for HTTPS.
 - `clients`: a client of the cluster for each access token.
 - `pages`: the pages.  `plugins`: extensions by integrations, such as the pages about Celery's tasks.
-- `menu`: the navigation.  `masking`: hides secret arguments of tasks.  `metrics`: the state of tasks, for Prometheus.
+- `menu`: the navigation.  `metrics`: the state of tasks, for Prometheus.
 - `actions`: what operators can do.  `receipts`: tells them what an action has done.
 - `api`: the HTTP API.
 

@@ -4,7 +4,7 @@ Plugins are found by the entry-point group `coord.console`.  It is no public int
 """
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.metadata import entry_points
 from pathlib import Path
@@ -37,15 +37,6 @@ class Section:
 class MenuItem:
     path: str
     text: str
-
-
-@dataclass(frozen=True, slots=True)
-class Frame:
-    """What a plugin adds to every page."""
-
-    menu: Sequence[MenuItem] = ()
-    #: The names of arguments whose values no page shows (`masking`).
-    hidden: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,9 +123,9 @@ class Plugin:
         """Return the key under which work waits for a lock in one of its parking lots."""
         return None
 
-    async def frame(self, visit: Visit) -> Frame:
-        """Raises nothing: pages are also shown during an outage."""
-        return Frame()
+    async def menu(self, visit: Visit) -> Sequence[MenuItem]:
+        """Return what the plugin adds to the menu.  Raises nothing: pages are also shown during an outage."""
+        return ()
 
     async def home(self, visit: Visit) -> Home | None:
         return None
@@ -182,9 +173,8 @@ class Plugins:
         plugin = self.of_lot(lot)
         return piece_id if plugin is None else plugin.label_of(piece_id)
 
-    async def frame(self, visit: Visit) -> Frame:
-        found = await asyncio.gather(*(plugin.frame(visit) for plugin in self.all))
-        return Frame([item for each in found for item in each.menu], {name for each in found for name in each.hidden})
+    async def menu(self, visit: Visit) -> Sequence[MenuItem]:
+        return [item for own in await asyncio.gather(*(plugin.menu(visit) for plugin in self.all)) for item in own]
 
     async def homes(self, visit: Visit) -> Sequence[Home]:
         return list(filter(None, await asyncio.gather(*(plugin.home(visit) for plugin in self.all))))

@@ -1,14 +1,12 @@
 """Renders pages as HTML: the templates, and the filters that format names, numbers and times.
 
 Rule: names, labels and messages come from programs, so they are text: Jinja escapes them for HTML, and `escaped` makes control
-characters visible.  The same step masks secret arguments (`masking`).
-No page has a script or a style of its own, so browsers are told to run none (`protection`).
+characters visible.  No page has a script or a style of its own, so browsers are told to run none (`protection`).
 """
 
 import hashlib
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextvars import ContextVar
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -19,7 +17,6 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup, escape
 
 from coord_core.access import Role
-from coord_core.console.masking import Mask
 from coord_core.health.explain import process_text
 from coord_core.protocol.base import Owner
 from coord_core.text import escaped, escaped_command, plural, show_duration
@@ -37,28 +34,13 @@ ASSETS_VERSION = hashlib.sha256(b"".join(content for content, _ in ASSETS.values
 _SAFE_PATH_CHARACTERS = "/!$&'()*+,=:@"
 
 
-#: The mask of the page that is being rendered.
-_NO_MASK = Mask()
-_mask = ContextVar("mask", default=_NO_MASK)
+def render(template: str, facts: Mapping[str, Any], root_path: str) -> str:
+    """Return the HTML of a page.  `root_path`: the path below which the visitor sees the console."""
 
-
-class Link(str):
-    """The address of a page.  It is not masked, because `Visit.link` has encrypted what is secret."""
-
-
-def render(
-    template: str, facts: Mapping[str, Any], root_path: str, url: Callable[..., str] | None = None, mask: Mask = _NO_MASK
-) -> str:
-    """Return the HTML of a page.  `root_path`: the path below which the visitor sees the console.  `url`: makes its links."""
-
-    def plain_url(path: str, **query: object) -> str:
+    def url(path: str, **query: object) -> str:
         return link(path, root_path, **query)
 
-    former = _mask.set(mask)
-    try:
-        return _environment.get_template(f"{template}.html").render(facts, url=url or plain_url, assets=ASSETS_VERSION)
-    finally:
-        _mask.reset(former)
+    return _environment.get_template(f"{template}.html").render(facts, url=url, assets=ASSETS_VERSION)
 
 
 def add_templates(folders: Iterable[Path]) -> None:
@@ -69,7 +51,7 @@ def add_templates(folders: Iterable[Path]) -> None:
 def link(path: str, root_path: str = "", **query: object) -> str:
     """Return the address of a page.  Empty values of the query are left out."""
     given = {name: value for name, value in query.items() if value not in ("", None, False)}
-    return Link(quote(root_path, safe=_SAFE_PATH_CHARACTERS) + path + (f"?{urlencode(given)}" if given else ""))
+    return quote(root_path, safe=_SAFE_PATH_CHARACTERS) + path + (f"?{urlencode(given)}" if given else "")
 
 
 # --- template filters -------------------------------------------------------------------------------------------------------------
@@ -77,7 +59,7 @@ def link(path: str, root_path: str = "", **query: object) -> str:
 
 def name(path: object) -> Markup:
     """Return a name that can be wrapped after each slash, and cannot change the direction of the text around it."""
-    first, *others = _shown(str(path)).split("/")
+    first, *others = escaped(str(path)).split("/")
     start = f"{first}/{others.pop(0)}" if others else first
     return Markup("<bdi class=name>{}</bdi>").format(Markup("/<wbr>").join([start, *others]))
 
@@ -136,7 +118,7 @@ def waiting(number: int) -> str:
 
 def paragraphs(text: str) -> Markup:
     """Return a text as HTML, with its `backquoted` commands as code."""
-    parts = [_shown(part) for part in text.split("`")]
+    parts = [escaped(part) for part in text.split("`")]
     return Markup("").join(
         Markup("<code>{}</code>").format(part) if odd else escape(part) for part, odd in _flag_odd_indexes(parts)
     )
@@ -151,12 +133,8 @@ def _flag_odd_indexes(parts: Iterable[str]) -> Iterable[tuple[str, bool]]:
     return ((part, bool(number % 2)) for number, part in enumerate(parts))
 
 
-def _shown(text: str) -> str:
-    return escaped(_mask.get()(text))
-
-
 def _finalize(value: object) -> object:
-    return _shown(value) if type(value) is str else value
+    return escaped(value) if type(value) is str else value
 
 
 _loader = FileSystemLoader(_FOLDER / "templates")
@@ -184,5 +162,5 @@ _environment.filters.update(
     plural=plural,
     sentence=sentence,
     paragraphs=paragraphs,
-    escaped_command=lambda command: escaped_command(_mask.get()(command)),
+    escaped_command=escaped_command,
 )

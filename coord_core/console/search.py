@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from coord_core.client.for_plugins import AsyncClient, core_of
-from coord_core.console.masking import Mask
 from coord_core.console.parked import ParkedKey, parked_keys, with_parked
 from coord_core.console.plugins import Plugins
 from coord_core.errors import Busy, CoordError, WrongType
@@ -121,7 +120,7 @@ class Searches:
         self._plugins = plugins
         self._slots = asyncio.Semaphore(SEARCHES_MAX)
 
-    async def run(self, client: AsyncClient, text: str, mask: Mask) -> SearchResult:
+    async def run(self, client: AsyncClient, text: str) -> SearchResult:
         """See `search`.  Raises `TooManySearches`."""
         try:
             async with asyncio.timeout(SEARCH_QUEUE_TIMEOUT_S):
@@ -129,17 +128,17 @@ class Searches:
         except TimeoutError:
             raise TooManySearches(f"the console runs {SEARCHES_MAX} other searches, which is its limit", limit="searches") from None
         try:
-            return await search(client, self._plugins, text, mask)
+            return await search(client, self._plugins, text)
         finally:
             self._slots.release()
 
 
-async def search(client: AsyncClient, plugins: Plugins, text: str, mask: Mask) -> SearchResult:
+async def search(client: AsyncClient, plugins: Plugins, text: str) -> SearchResult:
     """Return the locks, and the waiters, whose name, label or host contains the text, and parked work whose id does.
 
     `session:4711` finds what a session holds and waits for.
     """
-    wanted = _SearchFilter(text, mask)
+    wanted = _SearchFilter(text)
     keys = await parked_keys(client)
     others = [key for key in keys if plugins.of_lot(key.lot) is None]  # each plugin searches its own waiting tasks
     held, (waiters, is_partial), parked = await asyncio.gather(
@@ -150,8 +149,7 @@ async def search(client: AsyncClient, plugins: Plugins, text: str, mask: Mask) -
 
 
 class _SearchFilter:
-    def __init__(self, text: str, mask: Mask) -> None:
-        self._mask = mask
+    def __init__(self, text: str) -> None:
         session = _SESSION_QUERY.fullmatch(text.strip())
         self._session = None if session is None else int(session[1])
         self._text = text.strip().casefold()
@@ -166,7 +164,7 @@ class _SearchFilter:
         return party.session == self._session if self._session is not None else self._matches_owner(party.owner)
 
     def matches_name(self, name: str) -> bool:
-        return self._session is None and self._text in name.casefold() and self._text in self._mask(name).casefold()
+        return self._session is None and self._text in name.casefold()
 
     def _matches_owner(self, owner: Owner) -> bool:
         return self._text in owner.host.casefold() or self._text in owner.label.casefold() or self._text == str(owner.pid)

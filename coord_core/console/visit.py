@@ -22,8 +22,7 @@ from coord_core.access import Role, covering
 from coord_core.client.for_plugins import AsyncClient
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S, FRESH_S, Answers, Outdated
 from coord_core.console.clients import Clients, refusal_in
-from coord_core.console.login import CookieCipher, token_of
-from coord_core.console.masking import Mask
+from coord_core.console.login import token_of
 from coord_core.console.menu import Menu, find_unused, menu_of
 from coord_core.console.plugins import Plugins
 from coord_core.console.receipts import clear_receipt, receipt_in
@@ -49,8 +48,6 @@ STATUS_TIMEOUT_S = 1.0
 HEALTH_USABLE_S = 4.0
 #: How long the menu is cached.
 MENU_FRESH_S = 5.0
-#: Marks a field of an address whose value is encrypted.
-_ENCRYPTED = "~encrypted~"
 #: Maximum number of rendered pages that are cached for a second.
 PAGES_MAX = 100
 #: Seconds until a browser reloads the page.
@@ -119,12 +116,11 @@ class Visit:
         self.outdated: Outdated | None = None
         self.plugins: Plugins = request.app.state.plugins
         self._answers: Answers = request.app.state.answers
-        self._cipher: CookieCipher = request.app.state.cipher
         self._token, self._wait_s = token, wait_s
-        #: How long the frame waits, and how long a page at most waits, if nothing is cached.
-        self._frame_wait_s, self._first_s_max = 0.0, math.inf
-        #: These two are set by `read_frame`.
-        self.menu, self.mask = Menu(), Mask()
+        #: How long the menu waits if nothing is cached.
+        self._menu_wait_s = 0.0
+        #: Set by `read_menu`.
+        self.menu = Menu()
         self.is_logged_in = bool(token)
 
     async def ask[T](
@@ -142,36 +138,34 @@ class Visit:
             lambda: ask(self.client),
             fresh_s=fresh_s,
             usable_s=usable_s,
-            first_s=min(first_s, self._first_s_max),
+            first_s=first_s,
             wait_s=self._wait_s,
         )
         self._record_staleness(outdated)
         return answer
 
-    async def ask_for_frame[T](self, question: Hashable, ask: Callable[[AsyncClient], Awaitable[T]], fresh_s: float) -> T | None:
+    async def ask_for_menu[T](self, question: Hashable, ask: Callable[[AsyncClient], Awaitable[T]], fresh_s: float) -> T | None:
         """As `ask`, for what every page needs.  Returns None if nothing is known."""
         try:
             return (
                 await self._answers.get(
-                    (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=self._frame_wait_s
+                    (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=self._menu_wait_s
                 )
             )[0]
-        except CoordError as error:
-            if isinstance(error, RetryableError):
-                self._first_s_max = 0.0  # data that arrives after the frame has given up would be shown without its mask
+        except CoordError:
             return None
 
-    async def read_frame(self) -> None:
-        """Read what the menu has, and what to mask.  Without the role `read`, the cluster would log a refusal."""
+    async def read_menu(self) -> None:
+        """Read what the menu has.  Without the role `read`, the cluster would log a refusal."""
         with suppress(CoordError):
             health = await self.health()
-            self._frame_wait_s = FIRST_FETCH_TIMEOUT_S if health.verdict.works or health.has_leader else 0.0
+            self._menu_wait_s = FIRST_FETCH_TIMEOUT_S if health.verdict.works or health.has_leader else 0.0
             if health.rights.may(Role.READ):
-                frame, unused = await asyncio.gather(
-                    self.plugins.frame(self),
-                    self.ask_for_frame("unused", lambda client: find_unused(client, self.plugins), MENU_FRESH_S),
+                of_plugins, unused = await asyncio.gather(
+                    self.plugins.menu(self),
+                    self.ask_for_menu("unused", lambda client: find_unused(client, self.plugins), MENU_FRESH_S),
                 )
-                self.menu, self.mask = menu_of(frame.menu, unused or ()), Mask(frame.hidden)
+                self.menu = menu_of(of_plugins, unused or ())
 
     async def health(self) -> Health:
         """Raises `Unavailable` if no node has ever answered."""
@@ -197,22 +191,11 @@ class Visit:
 
     def given(self, name: str, default: str = "") -> str:
         """Return a field of the URL's query."""
-        text = self.request.query_params.get(name, default)
-        if not text.startswith(_ENCRYPTED):
-            return text
-        # The prefix keeps a login cookie from being shown as the text of a link.
-        if not (plain := self._cipher.decrypt(text.removeprefix(_ENCRYPTED))).startswith(_ENCRYPTED):
-            raise NotFound("This link is too old, or from another console: open the page that had it again")
-        return plain.removeprefix(_ENCRYPTED)
+        return self.request.query_params.get(name, default)
 
     def link(self, path: str, **query: object) -> str:
-        """Return the address of a page.  Fields that the mask would change are encrypted."""
-        query |= {name: self.field(value) for name, value in query.items() if isinstance(value, str)}
+        """Return the address of a page."""
         return link(path, self.request.scope.get("root_path", ""), **query)
-
-    def field(self, value: str) -> str:
-        """Return a value for an address or a form, from which `given` gets it back."""
-        return value if self.mask(value) == value else _ENCRYPTED + self._cipher.encrypt(_ENCRYPTED + value)
 
 
 async def _fetch_health(client: AsyncClient) -> Health:
@@ -253,7 +236,7 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]]) -> Endpoint:
 
         async def answer(receipt: str = "") -> Response:
             try:
-                await visit.read_frame()
+                await visit.read_menu()
                 found = await describe(visit)
             except AuthenticationFailed as error:
                 return _redirect_to_login(request, error, had_token=bool(token))
@@ -311,12 +294,9 @@ async def _render_response(visit: Visit, found: Page, receipt: str) -> Response:
         "namespace": visit.client.namespace,
         "logged_in": visit.is_logged_in,
         "menu": visit.menu,
-        "field": visit.field,
         "receipt": receipt,
     }
-    response = HTMLResponse(
-        render(found.template, facts, visit.request.scope.get("root_path", ""), visit.link, visit.mask), found.status
-    )
+    response = HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)
     if receipt:
         clear_receipt(visit.request, response)
     return response

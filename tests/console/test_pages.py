@@ -199,7 +199,7 @@ async def test_search_reports_incomplete_results(
 async def test_too_many_searches_are_refused_and_other_pages_still_work(browser: Browser, monkeypatch: pytest.MonkeyPatch):
     running, done = [], asyncio.Event()
 
-    async def slow_search(client: AsyncClient, _plugins: object, text: str, _mask: object) -> finding.SearchResult:
+    async def slow_search(client: AsyncClient, _plugins: object, text: str) -> finding.SearchResult:
         running.append(text)
         await done.wait()
         return finding.SearchResult(())

@@ -32,7 +32,7 @@ async def locks(visit: Visit) -> Page:
         try:
             found = await visit.ask(
                 ("search", text),
-                lambda client: searches.run(client, text, visit.mask),
+                lambda client: searches.run(client, text),
                 fresh_s=SEARCH_FRESH_S,
                 first_s=_SEARCH_TIMEOUT_S,
             )

@@ -47,7 +47,6 @@ def down(app, dead_url, monkeypatch):
 CALLS = {
     "delay": lambda task, account: task.delay(account),
     "delay_many": lambda task, account: task.delay_many([(account,)])[0],
-    "hidden arguments": lambda task, account: task.apply_async((account,), argsrepr="(...)"),
     "retry": lambda task, account: task.apply_async((account,), retries=1),
     "workflow": lambda task, account: singleton_workflow(task.s(account), "nightly").delay(),
 }

@@ -166,16 +166,3 @@ def test_secret_outside_of_the_key_is_not_logged(app, caplog, options):
     task.apply_async(("anna", SECRET), argsrepr="('anna', '***')")
     singleton_workflow(task.s("anna", SECRET), "nightly").delay()
     assert warnings_of(caplog) == 0
-
-
-@pytest.mark.parametrize("setting", [False, True])
-@pytest.mark.parametrize("option", ["argsrepr", "kwargsrepr"])
-def test_call_that_hides_its_arguments_is_logged_once(app, caplog, option, setting):
-    app.conf.coord_hash_keys = setting
-
-    @singleton_task(app, shared=False)
-    def task(card): ...
-
-    for number in "12":
-        task.apply_async((SECRET + number,), **{option: "***"})
-    assert warnings_of(caplog) == (not setting)

@@ -19,7 +19,6 @@
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`cluster/revoked.py`)
 /celery/runs/<0 to 15>                   DistributedValue, the last outcomes of tasks (`watching/reports/outcomes.py`)
-/celery/hidden/<argument>                DistributedValue, empty: calls hide this argument (`publishing/hidden.py`)
 /celery/outage                           never exists: publishers ask for it in an outage (`publishing/outage.py`)
 /celery/workflows/<run>/...              what a running workflow has beside its lock (`workflows/pending.py`)
 """
@@ -38,7 +37,6 @@ ROOT = "/celery/singleton"
 LIMITED_ROOT = "/celery/limited"
 SHARED_ROOT = "/celery/shared"
 APPS = "/celery/apps"
-HIDDEN_ROOT = "/celery/hidden"
 OUTAGE_PATH = "/celery/outage"
 OUTBOX_PATH = "/celery/outbox"
 
@@ -196,10 +194,6 @@ def name_of_app(app_name: str | None) -> str:
 def lot_path(app_name: str | None) -> str:
     """Return the path of the parking lot for an app's tasks."""
     return app_path(app_name, "waiting")
-
-
-def hidden_path(argument: str) -> str:
-    return f"{HIDDEN_ROOT}/{_segment(argument, NAME_BYTES_MAX)}"
 
 
 def replies_path(task_id: str) -> str:

@@ -8,7 +8,7 @@ Rule: the digest of a key never changes, because workers of all releases, and ot
 import hashlib
 import hmac
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 from celery import Celery
@@ -55,19 +55,6 @@ def warn_of_secret_names(task: Any, names: Iterable[str]) -> None:
     """Warn once for each task if a key has arguments with the names of secrets."""
     for name in names:
         _warn(task, "names", f"a key has the argument {name!r}")
-
-
-def hides_key(task: Any, options: Mapping[str, Any]) -> bool:
-    """Return whether a call with these options hides arguments that its key may show, because all of them are the key."""
-    if options.get("argsrepr") is None and options.get("kwargsrepr") is None:
-        return False
-    uses_all_arguments = task.coord_options.key is None and task.coord_options.rules.key_names is None
-    return uses_all_arguments and not hash_setting(task.app)
-
-
-def warn_of_hidden_arguments(task: Any) -> None:
-    """Warn once for each task."""
-    _warn(task, "argsrepr", "a call hides its arguments with argsrepr or kwargsrepr, but all arguments are its key")
 
 
 def _warn(task: Any, kind: str, problem: str) -> None:

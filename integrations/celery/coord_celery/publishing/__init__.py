@@ -25,7 +25,6 @@ The other modules have one special case each:
     monitored    a duplicate is sent and skipped if a cron monitor waits for its end
     unsent       a call that could not be sent stores a failure for its duplicates
     from_tasks   a task with `limits` calls another one
-    hidden       a call hides arguments that the console must mask
 
 `status.py` finds the task that has a key, without publishing.  `singleton.py` has the type that this package uses for a task.
 """

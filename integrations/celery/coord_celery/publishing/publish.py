@@ -40,7 +40,6 @@ from coord_celery.cluster.paths import reservation_path, singleton_paths
 from coord_celery.cluster.revoked import record_path, will_not_serve
 from coord_celery.config.project import Project
 from coord_celery.definition.call_key import key_of_message, set_tenant_header, warn_of_guessed_key
-from coord_celery.definition.hashed_keys import hides_key, warn_of_hidden_arguments
 from coord_celery.errors import DuplicateTask, no_room, not_sent
 from coord_celery.events.calls import calls
 from coord_celery.messages.headers import (
@@ -58,7 +57,6 @@ from coord_celery.messages.headers import (
 from coord_celery.pending import duplicate, newest
 from coord_celery.publishing.ended import has_ended
 from coord_celery.publishing.from_tasks import headers_from_caller
-from coord_celery.publishing.hidden import register_hidden_arguments
 from coord_celery.publishing.monitored import send_to_be_skipped
 from coord_celery.publishing.outage import limited_wait
 from coord_celery.publishing.singleton import Singleton
@@ -184,9 +182,6 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
     is_singleton = hasattr(task, "singleton")
     asks_cluster = is_singleton and should_reserve(task, task.app.coord_link, options)
     with limited_wait(task.app.coord_link) if asks_cluster else nullcontext():
-        if hides_key(task, options):
-            warn_of_hidden_arguments(task)
-            register_hidden_arguments(task, args, kwargs, options, may_wait=asks_cluster)
         if not is_singleton:
             options["headers"] = fresh_headers(options.get("task_id"), options)
             return send(**options)

@@ -99,7 +99,7 @@ class TaskPages:
         """List and search tasks."""
         given = {name: visit.given(name) for name in _LIST_PARAMETERS}
         overview = await self.overview(visit, topic=given["topic"])
-        tasks = _select_tasks(overview, given, visit.mask)
+        tasks = _select_tasks(overview, given)
         counts = Counter(task.shown_state for task in tasks)
 
         state = visit.given("state")
@@ -296,7 +296,7 @@ def _worker_order(row: tuple[Namespace, Worker]) -> tuple[str, str, str]:
     return namespace.path, worker.app, name
 
 
-def _select_tasks(overview: Overview, given: Mapping[str, str], mask: Callable[[str], str]) -> Sequence[TaskInfo]:
+def _select_tasks(overview: Overview, given: Mapping[str, str]) -> Sequence[TaskInfo]:
     """Return the tasks that match the query parameters."""
     tasks = overview.tasks
     if given["name"]:
@@ -307,7 +307,7 @@ def _select_tasks(overview: Overview, given: Mapping[str, str], mask: Callable[[
         if wanted:
             tasks = [task for task in tasks if getattr(task, field) == wanted]
 
-    tasks = matching(tasks, given["find"], mask)
+    tasks = matching(tasks, given["find"])
     if given["from"] or given["to"] or given["last"]:
         tasks = _in_period(tasks, given)
     return tasks

@@ -8,7 +8,6 @@ from pathlib import Path
 from prometheus_client.core import Metric
 
 from coord_celery.cluster import paths
-from coord_celery.definition.hashed_keys import SECRET_NAMES
 from coord_celery.watching.console.metrics import metrics_of
 from coord_celery.watching.console.pages import TaskPages, ask_projects, link_to, shared_context
 from coord_celery.watching.console.repairs import Repairs, button_for
@@ -16,11 +15,10 @@ from coord_celery.watching.monitoring.checks.waits import gate_text
 from coord_celery.watching.monitoring.monitor import Overview, matching
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import Kind, Repair, without_repeated_advice
-from coord_celery.watching.monitoring.projects import read_hidden_names
 from coord_celery.watching.monitoring.snapshot import Reserved, reserved_keys
 from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
 from coord_core import AsyncClient, errors
-from coord_core.console.plugins import Button, Frame, Home, LockNotes, MenuItem, PathAndLabel, Plugin, Section, WorkProblem
+from coord_core.console.plugins import Button, Home, LockNotes, MenuItem, PathAndLabel, Plugin, Section, WorkProblem
 from coord_core.console.visit import Visit
 
 _LOT_PATTERN = re.compile(r"(.*)/celery/apps/[^/]+/(?:waiting|refused|waiting-[0-9a-f]{12})")
@@ -74,15 +72,11 @@ class CeleryPlugin(Plugin):
             return None
         return lock.removeprefix(namespace)
 
-    async def frame(self, visit: Visit) -> Frame:
-        async def read(client: AsyncClient) -> Frame:
-            projects = await ask_projects(visit)
-            if not projects.is_used:
-                return Frame(hidden=SECRET_NAMES)
-            hidden = await read_hidden_names(client, projects.namespaces)
-            return Frame(_MENU, hidden | SECRET_NAMES)
-
-        return await visit.ask_for_frame("celery frame", read, fresh_s=1.0) or Frame(hidden=SECRET_NAMES)
+    async def menu(self, visit: Visit) -> Sequence[MenuItem]:
+        projects = await visit.ask_for_menu("celery menu", lambda _: ask_projects(visit), fresh_s=1.0)
+        if projects is None or not projects.is_used:
+            return ()
+        return _MENU
 
     async def home(self, visit: Visit) -> Home | None:
         overview = await self._pages.overview(visit)
@@ -132,7 +126,7 @@ class CeleryPlugin(Plugin):
 
     async def search(self, visit: Visit, text: str) -> Sequence[Section]:
         overview = await self._pages.overview(visit)
-        tasks = matching(overview.tasks, text, visit.mask)
+        tasks = matching(overview.tasks, text)
         is_loading = overview.loaded < 1
         if not tasks and not is_loading:
             return []

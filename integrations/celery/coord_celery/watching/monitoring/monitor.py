@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from operator import attrgetter
@@ -184,30 +184,26 @@ class Overview:
         return problems_of(self.namespaces, self.changes)
 
 
-def matching(tasks: Sequence[TaskInfo], text: str, mask: Callable[[str], str] = str) -> Sequence[TaskInfo]:
-    """Return the tasks that have all words of the text in their id, name, key, arguments, worker, state or exception.
-
-    `mask`: returns the part of a key that may be searched.
-    """
+def matching(tasks: Sequence[TaskInfo], text: str) -> Sequence[TaskInfo]:
+    """Return the tasks that have all words of the text in their id, name, key, arguments, worker, state or exception."""
     words = text.casefold().split()
     if not words:
         return tasks
 
     matches = []
     for task in tasks:
-        key = mask(task.key) if task.key else ""
-        task_text = _text_of(task, key)
+        task_text = _text_of(task)
         # Most tasks lack the first word, and testing it alone is faster than `all`.
         if words[0] in task_text and all(word in task_text for word in words):
             matches.append(task)
     return matches
 
 
-def _text_of(task: TaskInfo, key: str) -> str:
+def _text_of(task: TaskInfo) -> str:
     state = _STATE_SEARCH_TERMS.get(task.state, task.state)
     if task.shown_state != task.state:
         state += f" {task.shown_state}"
-    return " ".join((task.id, task.name, key, task.arguments, task.worker, task.exception, task.entry, state)).casefold()
+    return " ".join((task.id, task.name, task.key, task.arguments, task.worker, task.exception, task.entry, state)).casefold()
 
 
 class Monitor:

@@ -4,9 +4,7 @@ import asyncio
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from urllib.parse import unquote
 
-from coord_celery.cluster.paths import HIDDEN_ROOT
 from coord_celery.watching.monitoring.snapshot import pending_page
 from coord_core import AsyncClient
 from coord_core.protocol.locks import BY_NAME, ListCursor, ListedLock
@@ -21,7 +19,7 @@ _PAGE_ROWS = 500
 _LISTED_MAX = 10_000
 
 _PLUGIN_PATH = re.compile(
-    r"(.*?)/celery/(?:singleton|limited|shared|apps|beat|revoked|replies|workflows|runs|hidden)/.+|(.*)/celery/events"
+    r"(.*?)/celery/(?:singleton|limited|shared|apps|beat|revoked|replies|workflows|runs)/.+|(.*)/celery/events"
 )
 _SCHEDULE_PATH = re.compile(r"(.+)/progress/\d\d?")
 
@@ -112,17 +110,6 @@ def _custom_schedules_in(paths: Sequence[str]) -> set[str]:
         if match and "/celery/beat/" not in path:
             schedules.add(match[1])
     return schedules
-
-
-async def read_hidden_names(client: AsyncClient, namespaces: Sequence[str]) -> set[str]:
-    """Return the names of the arguments that calls hide (`publishing/hidden.py`)."""
-    prefixes = (f"{namespace}{HIDDEN_ROOT}/" for namespace in namespaces)
-    listings = await asyncio.gather(*(client.list_locks(prefix, limit=_PAGE_ROWS, kinds=("value",)) for prefix in prefixes))
-
-    names: set[str] = set()
-    for listing in listings:
-        names.update(unquote(row.path.rpartition("/")[2]) for row in listing.rows)
-    return names
 
 
 async def _sample_values(client: AsyncClient) -> list[ListedLock]:
