@@ -47,6 +47,9 @@ EVENTS_TASK = "celery.coord_events"
 #: Every app with the plugin has these tasks.
 OWN_TASKS = (WORKFLOW_TASK, EVENTS_TASK)
 
+#: How the label of a direct call starts.  Other holders have their task id as their label.
+DIRECT_PREFIX = "direct-"
+
 #: Longer keys and names are cut, and a digest is appended.  A path can have 512 bytes, and the namespace may take half of them.
 KEY_BYTES_MAX = 120
 NAME_BYTES_MAX = 80
@@ -269,3 +272,8 @@ def _segment(text: str, bytes_max: int) -> str:
         return raw.decode()
     digest = hashlib.sha256(raw).hexdigest()[:40]
     return f"{raw[: bytes_max - 41].decode('utf-8', 'ignore')}~{digest}"
+
+
+def is_direct_call(label: str) -> bool:
+    """Whether a holder with this label gives its result only to its caller.  So it serves no other call."""
+    return label.startswith(DIRECT_PREFIX)

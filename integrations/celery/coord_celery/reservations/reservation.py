@@ -17,7 +17,7 @@ from typing import Any
 
 from coord_celery.cluster.cleanup import cleanup
 from coord_celery.cluster.link import AppLink
-from coord_celery.cluster.paths import project_path
+from coord_celery.cluster.paths import is_direct_call, project_path
 from coord_celery.config.project import Project
 from coord_celery.messages.headers import Reservation, original_id
 from coord_celery.reservations.read_first import Reads
@@ -235,7 +235,7 @@ def _is_duplicate_of_queued(wanted: QueuedTask, queued: QueuedTask, lock: LockSt
 def _is_duplicate_of_holder(wanted: QueuedTask, holder: Owner, ignored_ids: Collection[str]) -> bool:
     if holder.label == wanted.task_id:  # the task is publishing its own retry
         return False
-    if holder.label in ignored_ids:
+    if holder.label in ignored_ids or is_direct_call(holder.label):
         return False
     return not wanted.project.is_other(Project.of_owner(holder))
 

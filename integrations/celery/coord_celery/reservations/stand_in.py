@@ -10,6 +10,7 @@ Rule: other calls are duplicates of a stand-in only while the holder that it sta
 from dataclasses import dataclass
 from typing import Any
 
+from coord_celery.cluster.paths import is_direct_call
 from coord_celery.messages.headers import JOINED_HEADER, STAND_IN_HEADER
 from coord_core.protocol.locks import LastHolder, LockState
 
@@ -48,7 +49,7 @@ class SilentHolder:
         last = self.last_hold(state)
         if state.holder is not None or last is None:
             return False
-        if last.how != "released":
+        if last.how != "released" or is_direct_call(last.owner.label):
             return True
         # The stand-in itself releases the lock if it has to wait for a shared limit.
         return last.owner.label == stand_in_id
