@@ -1,4 +1,4 @@
-"""Functions as `key`, `limit`, `rate_limit` and `cost`: their errors after a wait, and their arguments with `pydantic=True`."""
+"""Functions as `key`, `limit`, `rate_limit` and `cost`: their errors, and their arguments with `pydantic=True`."""
 
 import time
 from datetime import datetime
@@ -69,7 +69,7 @@ def after_a_wait(task, count=1):
 @pytest.mark.parametrize("errors", [1, 8])
 def test_call_that_has_waited_runs_once_when_the_function_works_again(app, declare, plans, ran, caplog, place, errors):
     caplog.set_level("INFO", "coord.celery")
-    task = declare(place, autoretry_for=[OSError])
+    task = declare(place)
     (result,) = after_a_wait(task)
     plans.error = ConnectionError("password=secret")
     for _ in range(errors):
@@ -84,7 +84,7 @@ def test_call_that_has_waited_runs_once_when_the_function_works_again(app, decla
 
 @in_each_place
 def test_call_fails_with_the_error_after_eight_growing_pauses_and_frees_its_key(app, declare, plans, ran, place):
-    task = declare(place, autoretry_for=(Exception,))
+    task = declare(place)
     (result,) = after_a_wait(task)
     plans.error = ConnectionError("down")
     message = take(task)
@@ -105,7 +105,7 @@ def test_call_fails_with_the_error_after_eight_growing_pauses_and_frees_its_key(
 
 def test_requeue_is_logged_as_a_warning(declare, plans, caplog, monkeypatch):
     monkeypatch.setattr("coord_celery.throttled_log.INTERVAL_S", 0)
-    task = declare(autoretry_for=(OSError,))
+    task = declare()
     after_a_wait(task)
     plans.error = ConnectionError()
     run_next(task)
@@ -113,7 +113,7 @@ def test_requeue_is_logged_as_a_warning(declare, plans, caplog, monkeypatch):
 
 
 def test_requeued_call_does_not_hold_up_the_next_one(app, declare, plans, ran):
-    task = declare(autoretry_for=(OSError,))
+    task = declare()
     after_a_wait(task, count=2)
     plans.error = ConnectionError()
     run_next(task)
@@ -126,7 +126,7 @@ def test_requeued_call_does_not_hold_up_the_next_one(app, declare, plans, ran):
 
 
 def test_requeued_call_never_runs_after_the_call_that_has_replaced_it(declare, plans, ran):
-    task = declare("key of a singleton", autoretry_for=(OSError,), on_duplicate="replace")
+    task = declare("key of a singleton", on_duplicate="replace")
     after_a_wait(task)
     plans.error = ConnectionError()
     run_next(task)
@@ -139,7 +139,7 @@ def test_requeued_call_never_runs_after_the_call_that_has_replaced_it(declare, p
 
 
 def test_replaceable_call_that_had_started_in_a_killed_worker_is_not_lost(app, declare, plans, ran):
-    task = declare("key of a singleton", autoretry_for=(OSError,), on_duplicate="replace", acks_late=True)
+    task = declare("key of a singleton", on_duplicate="replace", acks_late=True)
     after_a_wait(task)
     message = take(task)
     with mock.patch("coord_celery.running.interruptions.call_body", side_effect=SystemExit), pytest.raises(SystemExit):
@@ -152,7 +152,7 @@ def test_replaceable_call_that_had_started_in_a_killed_worker_is_not_lost(app, d
 
 
 def test_requeues_in_an_outage_of_the_cluster_do_not_count(declare, plans, ran):
-    task = declare(autoretry_for=(OSError,))
+    task = declare()
     task.delay(0)
     for error in [Unavailable("no leader")] * 9 + [ConnectionError()] * 8 + [None]:
         plans.error = error
@@ -160,11 +160,8 @@ def test_requeues_in_an_outage_of_the_cluster_do_not_count(declare, plans, ran):
     assert ran == [(0, 0)]
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"autoretry_for": (KeyError,)}, {"autoretry_for": (OSError,), "dont_autoretry_for": (ConnectionError,)}]
-)
-def test_error_that_celery_would_not_retry_fails_the_call(declare, plans, options):
-    task = declare(**options)
+def test_error_in_dont_autoretry_for_fails_the_call_at_once(declare, plans):
+    task = declare(dont_autoretry_for=(ConnectionError,))
     (result,) = after_a_wait(task)
     plans.error = ConnectionError()
     run_next(task)
@@ -181,10 +178,51 @@ def test_ignore_is_not_requeued(app, declare, plans):
 
 
 @in_each_place
-def test_call_that_has_not_waited_fails(declare, plans, place):
-    task = declare(place, autoretry_for=(OSError,))
+def test_call_is_requeued_at_its_first_arrival(declare, plans, ran, place):
+    task = declare(place)
     result = task.delay(0)
     plans.error = ConnectionError()
+    run_next(task)
+    assert result.state == "WAITING"
+    plans.error = None
+    run_next(task)
+    assert (result.state, ran) == (states.SUCCESS, [(0, 0)])
+
+
+@pytest.mark.parametrize("errors", [8, 9])
+def test_duplicates_share_the_result_of_a_requeued_call_and_its_key_is_free_afterwards(declare, plans, errors):
+    task = declare("key of a singleton")
+    result = task.delay(0)
+    for _ in range(errors):
+        assert task.delay(0).id == result.id
+        plans.error = ConnectionError()
+        run_next(task)
+        plans.error = None
+    run_all(task)
+    assert result.state == (states.SUCCESS if errors == 8 else states.FAILURE)
+    assert task.delay(0).id != result.id
+
+
+def test_error_of_the_tenant_function_requeues_the_call_of_another_program(app, declare, plans, ran):
+    def send(number):
+        ran.append((number, 0))
+
+    app.conf.coord_key_prefix = plans.read
+    task = singleton_task(app, name="send", shared=False)(send)
+    result = app.send_task("send", (0,))
+    plans.error = ConnectionError()
+    run_next(task)
+    assert result.state == "WAITING"
+    plans.error = None
+    run_next(task)
+    assert ran == [(0, 0)]
+
+
+@in_each_place
+@pytest.mark.parametrize("call", [{"args": ()}, {"args": (1, 2)}, {"kwargs": {"other": 1}}], ids=str)
+def test_arguments_that_do_not_fit_fail_at_once(app, declare, place, call):
+    task = declare(place)
+    result = app.send_task("send", **call)
     run_next(task)
     assert result.state == states.FAILURE
 

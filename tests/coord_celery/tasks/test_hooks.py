@@ -18,7 +18,7 @@ from coord_celery import SingletonTask, callbacks, limited_task, singleton_task
 from coord_celery.tasks.hooks import HOOKS
 
 from coord_core import errors
-from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_all, run_next, take
 from tests.support.waiting import until
 
 tenant = contextvars.ContextVar("tenant", default="nobody")
@@ -185,7 +185,7 @@ def test_waiting_task_is_cleaned_up_if_its_key_function_fails(app, declare, log)
         run_next(task)
     dispatch(app)
     divisor[0] = 0
-    run_next(task)
+    run_all(task)
     divisor[0] = 1
     assert (first.state, parked(app), log) == (states.FAILURE, 0, [])
     assert task.delay(7).id != first.id

@@ -1,9 +1,10 @@
-"""Tells from a stack whether an exception would be raised in a task's own code (`pool/stoppable.py`).
+"""Tells from a stack whose code an exception comes from, or would be raised in (`pool/stoppable.py`).
 
-That is the task's body, with the libraries that it calls.  It is not code whose state the task shares with its worker, such as that
-of Celery, coord and `logging`, nor code which that calls, such as a signal handler or the client of the broker.
+A task's own code is its body, with the libraries that it calls.  It is not code whose state the task shares with its worker, such
+as that of Celery, coord and `logging`, nor code which that calls, such as a signal handler or the client of the broker.
 """
 
+import traceback
 from types import BuiltinFunctionType, FrameType, FunctionType, MethodDescriptorType, MethodType
 from typing import Any
 
@@ -30,6 +31,11 @@ _FRAGILE_PACKAGES = frozenset({"asyncio", "concurrent", "contextlib", "eventlet"
 
 #: Functions that give something back.  An exception before or in one of them would leak it.
 _CLEANUP_NAMES = frozenset({"__aexit__", "__del__", "__exit__"})
+
+#: The packages with which the plugin binds, converts and formats the arguments of a call.
+_PACKAGES_FOR_KEYS = frozenset(
+    {"celery", "coord_celery", "dataclasses", "functools", "inspect", "json", "kombu", "pydantic", "string", "typing"}
+)
 
 #: The types of functions and methods.  Other objects may run code when their name is read, as lazy proxies do.
 _FUNCTION_TYPES = (FunctionType, MethodType, BuiltinFunctionType, MethodDescriptorType)
@@ -65,6 +71,11 @@ def is_cleanup(function: Any) -> bool:
         return False
     name = getattr(function, "__name__", "")
     return name in _CLEANUP_NAMES or name == "release"
+
+
+def is_from_function_of_user(error: Exception) -> bool:
+    """Return whether a function of the user has raised this error in the calculation of a key or a limit, and not the plugin."""
+    return any(_package_of(frame) not in _PACKAGES_FOR_KEYS for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def _package_of(frame: FrameType) -> str:

@@ -14,13 +14,14 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import cast
 
-from celery.exceptions import Ignore, Retry
+from celery.exceptions import Ignore, Reject, Retry
 
+from coord_celery.adapter.frames import is_from_function_of_user
 from coord_celery.adapter.request import Revoked
 from coord_celery.cluster.paths import WORKFLOW_TASK, is_spare, task_ids_of
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.config.project import Project
-from coord_celery.errors import CoordUnavailable, SingletonConflict
+from coord_celery.errors import CoordUnavailable, KeyArgumentError, SingletonConflict
 from coord_celery.messages.copies import is_delivered_again, is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
 from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
@@ -188,16 +189,13 @@ def _identify(run: Run) -> Outcome | None:
 
 
 def _is_requeued_after(run: Run, error: Exception) -> bool:
-    """Whether the message has waited, has requeues left, and Celery would retry this error of a body."""
-    has_waited = run.parked_header is not None or ATTEMPT_HEADER in run.headers
-    if run.is_inline or not has_waited:
+    """Whether the message has requeues left, and the error may pass.  One about the call's arguments never does."""
+    if run.is_inline or run.function_errors >= _REQUEUES_AFTER_ERROR_MAX:
         return False
-    if run.function_errors >= _REQUEUES_AFTER_ERROR_MAX:
+    never_requeued = (Ignore, Reject, Retry, KeyArgumentError, *getattr(run.task, "dont_autoretry_for", ()))
+    if isinstance(error, never_requeued):
         return False
-    never_retried = (Ignore, Retry, *getattr(run.task, "dont_autoretry_for", ()))
-    if isinstance(error, never_retried):
-        return False
-    return isinstance(error, tuple(getattr(run.task, "autoretry_for", ())))
+    return is_from_function_of_user(error)
 
 
 def _admit_from_broker(run: Run) -> Outcome:
