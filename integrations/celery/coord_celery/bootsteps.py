@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 import tempfile
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,7 @@ from coord_celery.pool.visibility import hidden_pool_error, is_pool_hidden
 from coord_celery.running.unstarted import on_revoke_received
 from coord_celery.tasks.own import OwnTask
 from coord_celery.tasks.task import GuardedTask
+from coord_celery.throttled_log import ThrottledLog
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 from coord_celery.watching.observer import Observer
 from coord_celery.watching.reports.activity import Activity
@@ -44,6 +46,7 @@ from coord_celery.watching.reports.reporter import Reporter
 from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.greenlet_session import GreenletSession
 from coord_celery.worker.membership import Membership, WorkerInfo
+from coord_celery.worker.old_workers import OldWorkerWatch
 from coord_celery.worker.session import WorkerSession
 from coord_celery.worker.stopped_tasks import StoppedTasks
 from coord_core.system import pidfds
@@ -71,6 +74,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._shared_state: SharedState | None = None
         self._ack_pipe: AckPipe | None = None
         self._stopped_tasks: StoppedTasks | None = None
+        self._watches = ExitStack()
 
     def include(self, worker: Any) -> bool:
         """Insert this step first: it starts before the pool forks, and stops after the pool has ended.
@@ -157,6 +161,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         assert self._reporter is not None
         self._session.start()
         self._link.use_session(self._session)
+        old_workers = OldWorkerWatch(self._link, self._session.client)
+        self._watches.enter_context(old_workers.running(ThrottledLog(), on_failure=lambda: None))
         for dispatcher in self._dispatchers:
             dispatcher.start()
         self._reporter.start()
@@ -166,6 +172,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def stop(self, worker: Any) -> None:
         ArrivalOrder.of_worker = None
         time_limits.forget()
+        self._watches.close()
         self._link.become_producer()
         for dispatcher in self._dispatchers:
             dispatcher.stop()

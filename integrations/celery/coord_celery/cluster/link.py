@@ -86,6 +86,10 @@ def waiting_for_session(settings: Settings) -> contextlib.AbstractContextManager
     return limit.waiting()
 
 
+def _new_word() -> memoryview[int]:
+    return memoryview(bytearray(8)).cast("q")
+
+
 class Role(Enum):
     PRODUCER = auto()
     MAIN_PROCESS = auto()
@@ -114,6 +118,7 @@ class AppLink:
         self._worker_session: ProcessConnection | None = None
         self._renewals = Renewals()
         self._contact = Contact()
+        self._old_workers = _new_word()
         #: A thread holds this mutex while it replaces `_connection` or `_settings`.
         self._choosing = RLock()
         #: The connection of a producer or of a pool process.  This object opens and closes it.
@@ -142,6 +147,7 @@ class AppLink:
         self.role = Role.PRODUCER
         self._worker_session = None
         self._contact = Contact()
+        self._old_workers = _new_word()
         self._shared_state = None
         self.has_pool_processes = False
         self._event_loop_thread = None
@@ -215,6 +221,12 @@ class AppLink:
         if self.role is Role.POOL_PROCESS or self._shared_state is not None:
             return self._open_shared_state().contact()
         return self._contact
+
+    def old_workers(self) -> memoryview[int]:
+        """Return the word in which the worker records whether one of release 0.9 is connected (`worker/old_workers.py`)."""
+        if self.role is Role.POOL_PROCESS or self._shared_state is not None:
+            return self._open_shared_state().old_workers()
+        return self._old_workers
 
     @contextlib.contextmanager
     def giving_up_after(self, outage_s: float | None = None) -> Iterator[None]:

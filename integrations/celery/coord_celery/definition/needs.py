@@ -3,6 +3,7 @@
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from dataclasses import replace as replace_fields
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -55,10 +56,31 @@ class Demand:
     grace_ms: int
     route: str = ""
     group: str = ""
+    #: The path of the second need, if that is the lock or the permit of the call's old key (`old_key.py`).
+    old_path: str = ""
 
     @property
     def has_rate(self) -> bool:
         return any(need.kind == RATE for need in self.needs)
+
+    @property
+    def has_one_need(self) -> bool:
+        """The needs of the key and of the old key count as one."""
+        return len([need for need in self.needs if need.path != self.old_path]) == 1
+
+    def with_old_path(self, path: str) -> Demand:
+        """Return a demand that needs as much at this path as at that of its own key.  It waits in the same queue."""
+        own, *others = self.needs
+        # Old workers put the calls of this key into another group, and all of them keep one order at the lock.
+        old = replace(own, path=path, ignores_group=own.kind == LOCK)
+        return replace_fields(self, needs=(own, old, *others), old_path=path)
+
+    def needs_to_find_copy(self) -> tuple[Need, ...]:
+        """Return the needs for `checks_label`, which sees only the first one.  A copy in an old worker has only the old permit."""
+        if not self.old_path or self.needs[0].kind != PERMITS:
+            return self.needs
+        own, old, *others = self.needs
+        return old, own, *others
 
 
 def demand_of(

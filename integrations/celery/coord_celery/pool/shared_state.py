@@ -61,7 +61,9 @@ class _Header(IntEnum):
     RENEWALS = 8
     #: The word of `Contact`.
     CONTACT = 10
-    LENGTH = 11
+    #: The word of `worker/old_workers.py`.
+    OLD_WORKERS = 11
+    LENGTH = 12
 
 
 class _Renewal(IntEnum):
@@ -263,6 +265,9 @@ class SharedState:
 
     def contact(self) -> Contact:
         return Contact(self._words[_Header.CONTACT : _Header.CONTACT + 1])
+
+    def old_workers(self) -> memoryview[int]:
+        return self._words[_Header.OLD_WORKERS : _Header.OLD_WORKERS + 1]
 
     def claim(self) -> Slot:
         """Child: claim a free slot for the calling process."""

@@ -119,10 +119,11 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
     except (errors.WrongType, errors.LimitExceeded) as error:
         if not run.demand.waiting_queue:
             raise  # the task's own function has raised it
-        return requeue(run.options, SingletonConflict(run.key, reason=f"the task cannot wait in the cluster: {error}"))
+        reason = f"the task cannot wait in the cluster: {run.shown_text(error)}"
+        return requeue(run.options, SingletonConflict(run.key, reason=reason))
     except OUTAGE_ERRORS as error:
         unchecked.on_outage(run)
-        return requeue(run.options, CoordUnavailable(run.key, reason=errors.failure_reason(error)))
+        return requeue(run.options, CoordUnavailable(run.key, reason=run.shown_text(errors.failure_reason(error))))
     finally:
         arrival_order.finish(run.request)
 
@@ -176,6 +177,7 @@ def _identify(run: Run) -> Outcome | None:
     """
     try:
         run.identify()
+        run.add_old_key()
     except OUTAGE_ERRORS:
         raise  # the function uses the cluster, and `admit` handles these errors
     except Exception as error:
@@ -453,12 +455,16 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
         queued = (run.reservation.path, run.reservation.version)
 
     may_have_copies = run.may_have_run_before or is_redelivered(run.request)
+    checks_label = run.options.rules.locks and may_have_copies
+    needs = run.demand.needs
+    if checks_label and wait is None:
+        needs = run.demand.needs_to_find_copy()
     return AcquireAll(
         path=parking.parking_path(run.task.app),
         key=run.demand.waiting_queue,
         id=parked_id,
         owner=NO_OWNER,
-        needs=run.demand.needs,
+        needs=needs,
         turn=turn_queue,
         overtakes=_overtakes(run),
         ordered=run.demand.ordered,
@@ -467,7 +473,7 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
         queued=queued,  # end the reservation or the pending call with the grant
         in_order=run.ticket is not None,
         own_lock=_message_lock(run),
-        checks_label=run.options.rules.locks and may_have_copies,
+        checks_label=checks_label,
         wait=wait,
         sleep_ms_max=sleep_ms_max,
         called=() if run.call_time is None else run.call_time.moments,
@@ -534,7 +540,7 @@ def _message_of(run: Run) -> Message:
         is_stand_in=standing_in.silent_holder(run) is not None,
         is_unchecked=run.call_time is not None,
         joins=joined_id,
-        has_one_need=len(run.demand.needs) == 1,
+        has_one_need=run.demand.has_one_need,
         workflow=_needed_workflow_lock(run),
     )
 

@@ -52,9 +52,10 @@ def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
 
 
 def _in_locking_order(run: Run) -> list[Need]:
-    """Return the locks and semaphores of a call: that of its own key first, and then the others from the smallest limit up."""
-    needs = [need for need in run.demand.needs if need.kind != RATE]
-    return sorted(needs, key=lambda need: (need.path != run.lock_path, need.limit, need.kind == LOCK, need.path))
+    """Return the locks and semaphores of a call: those of its own key first, and then the others from the smallest limit up."""
+    own = [need for need in run.demand.needs if run.is_own(need)]
+    shared = [need for need in run.demand.needs if need.kind != RATE and need not in own]
+    return own + sorted(shared, key=lambda need: (need.limit, need.kind == LOCK, need.path))
 
 
 def _timeout_until(deadline: float) -> float | None:

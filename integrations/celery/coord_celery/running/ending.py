@@ -46,18 +46,21 @@ def mark(run: Run) -> None:
         return
 
     try:
-        run.task.app.coord_link.client().value(_marker_path(run)).set(run.task_id.encode(), ttl=MARK_S)
+        for path in _marker_paths(run):
+            run.task.app.coord_link.client().value(path).set(run.task_id.encode(), ttl=MARK_S)
     except errors.CoordError as error:
-        logger.warning("the tasks that follow %s[%s] may take it for a running task: %s", run.task.name, run.task_id, error)
+        reason = run.shown_text(error)
+        logger.warning("the tasks that follow %s[%s] may take it for a running task: %s", run.task.name, run.task_id, reason)
 
 
 def is_any_ending(run: Run, holders: Sequence[str]) -> bool:
     """Whether one of the tasks with these ids is about to release the lock or permit that `run` needs."""
     if not (holders and needs_marker(run)):
         return False
-    marker = run.task.app.coord_link.client().value(_marker_path(run)).get()
-    if marker is not None and marker.value.decode(errors="replace") in holders:
-        return True
+    for path in _marker_paths(run):
+        marker = run.task.app.coord_link.client().value(path).get()
+        if marker is not None and marker.value.decode(errors="replace") in holders:
+            return True
     return has_any_ended(run, holders)
 
 
@@ -81,5 +84,5 @@ def needs_marker(run: Run) -> bool:
     return options.rules.conflict != "wait" or options.wait_timeout is not None
 
 
-def _marker_path(run: Run) -> str:
-    return f"{run.lock_path}/ending"
+def _marker_paths(run: Run) -> list[str]:
+    return [f"{path}/ending" for path in run.lock_paths]

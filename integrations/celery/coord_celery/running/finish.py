@@ -64,8 +64,8 @@ REQUEUE_IN_OUTAGE_S_MIN = 20.0
 
 def carry_out(run: Run, outcome: Outcome) -> None:
     """Do what precedes the body, or what happens instead of it.  Afterwards, `run.outcome` says what Celery gets."""
-    run.outcome = outcome
-    waits_for_own_lock = outcome.action is Action.WAIT and outcome.path == run.lock_path  # that says nothing about other keys
+    run.outcome = _as_shown(run, outcome)
+    waits_for_own_lock = outcome.action is Action.WAIT and run.outcome.path == run.lock_path  # that says nothing about other keys
     if waits_for_own_lock or not outcome.comes_again:
         probes.on_arrival(run.task.app.coord_link, run.headers)
     if outcome.action is Action.RUN:
@@ -75,7 +75,7 @@ def carry_out(run: Run, outcome: Outcome) -> None:
     if outcome.comes_again:
         release_locks(run)
         outcome = _pass_on(run, outcome)
-        run.outcome = outcome
+    outcome = run.outcome = _as_shown(run, outcome)
 
     if outcome.action is Action.RETURN and outcome.reason:
         logger.info("Task %s[%s] skipped for key %r: %s", run.task.name, run.task_id, run.key, outcome.reason)
@@ -85,6 +85,13 @@ def carry_out(run: Run, outcome: Outcome) -> None:
     # Free the key before the result is stored, so that a call made after the result is not treated as a duplicate.
     abandon_reservation(run)
     run.outcome = results.without_overwriting(run, outcome)
+
+
+def _as_shown(run: Run, outcome: Outcome) -> Outcome:
+    """Return the outcome for logs, events and errors.  Only `_pass_on` needs the path of an old key."""
+    if not outcome.path:
+        return outcome
+    return replace(outcome, path=run.shown_path(outcome.path), reason=run.shown_text(outcome.reason))
 
 
 def _start(run: Run) -> None:
@@ -144,7 +151,8 @@ def _park_at_lock(run: Run, outcome: Outcome) -> Outcome:
         return requeue(run.options, CoordUnavailable(run.key, outcome.other, reason))
     except errors.CoordError as error:
         error_class = SingletonConflict if isinstance(error, errors.RequestError) else CoordUnavailable
-        return requeue(run.options, error_class(run.key, outcome.other, f"the task cannot wait in the cluster: {error}"))
+        reason = f"the task cannot wait in the cluster: {run.shown_text(error)}"
+        return requeue(run.options, error_class(run.key, outcome.other, reason))
     return outcome
 
 
@@ -327,6 +335,9 @@ def release_locks(
     if run.end_retaking is not None:
         run.end_retaking()
     own = [part for part in run.held if part is run.lock]
+    if own and run.demand.old_path:
+        own += [part for part in run.held if part.grant.path == run.demand.old_path]
+        wait = True  # the client's log would show the old key
     shared = [part for part in run.held if part not in own]
     shared.sort(key=partial(_place_in_limits, run))
     if only_own:
@@ -357,11 +368,12 @@ def _send_release(
     try:
         Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, served=served, wait=wait, wait_s=_wait_s(run))
     except errors.OutcomeUnknown as error:
-        logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, error)
+        reason = run.shown_text(error)
+        logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, reason)
     except errors.CoordError as error:
         if retaking.is_pending(run):
             return
-        logger.error("the lock of %s (key %r) was lost before the task ended: %s", run.task.name, run.key, error)
+        logger.error("the lock of %s (key %r) was lost before the task ended: %s", run.task.name, run.key, run.shown_text(error))
 
 
 def _wait_s(run: Run) -> float:
@@ -436,9 +448,9 @@ def _may_be_parked(run: Run) -> bool:
 
 def _queues_of_copies(run: Run) -> list[str]:
     """Return the waiting queues in which a copy of the message may wait."""
-    queues = []
+    queues: list[str] = []
     if run.takes_lock:
-        queues.append(run.lock_path)
+        queues.extend(run.lock_paths)
     is_unlocked = run.has_started and run.lock is None
     if is_unlocked and run.demand.needs:  # with no lock to wait for, a copy waits like a new call
         queues.append(run.demand.waiting_queue)

@@ -49,18 +49,18 @@ def outcome_of(run: Run, successor: str) -> Outcome:
 
     holder_id = _holder_id(run) if may_have_started or ticket.has_window else None
     if holder_id == run.task_id:  # if the worker of that run dies, this message has to store a result
-        return Outcome(Action.WAIT_FOR_LOCK, path=run.lock_path, other=holder_id)
+        return Outcome(Action.WAIT_FOR_LOCK, path=run.find_lock_in_use(), other=holder_id)
     if not (ticket.has_window and successor and _stores_result(run)):
         return skip(_REASON, other=successor or None)
     if holder_id == successor:
-        return Outcome(Action.WAIT_FOR_LOCK, path=run.lock_path, other=successor)
+        return Outcome(Action.WAIT_FOR_LOCK, path=run.find_lock_in_use(), other=successor)
     return _take_over_result(run, ticket, successor)
 
 
 def _holder_id(run: Run) -> str | None:
     if not run.takes_lock:
         return None
-    holder = run.task.app.coord_link.client().lock(run.lock_path).holder()
+    holder = run.task.app.coord_link.client().lock(run.find_lock_in_use()).holder()
     return None if holder is None else holder.owner.label
 
 

@@ -121,7 +121,8 @@ class _Retaker:
             except errors.RetryableError, errors.LostError, errors.OutcomeUnknown:
                 pass  # the worker logs the outage
             except errors.CoordError as error:
-                _throttled_log.error("Task %s runs, but does not count in its limits until coord accepts it: %s", name, error)
+                reason = self._run.shown_text(error)
+                _throttled_log.error("Task %s runs, but does not count in its limits until coord accepts it: %s", name, reason)
             else:
                 self._use_answer(answer, parts)
                 return

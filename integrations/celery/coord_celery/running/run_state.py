@@ -13,6 +13,7 @@ from coord_celery.cluster.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.definition.call_key import Keyed, KeyInternals, PassedOn, arguments_for_key, as_received, key_of_call
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.needs import Demand, Use, demand_of
+from coord_celery.definition.old_key import old_key_of
 from coord_celery.definition.options import GuardOptions
 from coord_celery.definition.rules import Call
 from coord_celery.errors import CoordUnavailable, LockLost
@@ -34,6 +35,7 @@ from coord_celery.pool.shared_state import LossPolicy, Slot, StopCause
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.reservations.call_time import CallTime
 from coord_celery.running.decide import RUN, Action, Outcome
+from coord_celery.worker import old_workers
 from coord_core import Grant, SessionView, errors
 from coord_core.client.jobs import Jobs, Part
 from coord_core.protocol.base import Moment
@@ -161,6 +163,8 @@ class Run:
     end_retaking: Callable[[], None] | None = None
     #: Why `stop` was called.
     stop_reason: str = ""
+    #: The arguments from which `identify` has calculated the key.
+    _key_call: Call = field(init=False)
     #: Stops the run at once, on any thread.  None: it has no loss policy, or its pool cannot do that.
     _enforce: Callable[..., None] | None = field(default=None, init=False)
     #: Unregisters the callback `_on_lock_broken`.
@@ -197,14 +201,36 @@ class Run:
         task = self.task
         options = self.options
         delivery_info = self.request.delivery_info or {}
-        call = arguments_for_key(task, *self.call, self.request)
-        self.key = key_of_call(task, *call) if self.is_inline else task.coord_internals.key_of_run(*call)
+        self._key_call = arguments_for_key(task, *self.call, self.request)
+        self.key = self._calculate_key()
 
         uses = [self._use_of(each) for each in options.limits]
         route = queue_of(task.app, delivery_info) or delivery_info.get("routing_key")
         limit = self._value_of("limit", options.rules.limit_of)
         rate = self._value_of("rate_limit", options.rules.rate_of)
         self.demand = demand_of(options, task.name, self.key, limit, uses, str(route), rate=rate)
+
+    def _calculate_key(self) -> str:
+        if self.is_inline:
+            return key_of_call(self.task, *self._key_call)
+        return self.task.coord_internals.key_of_run(*self._key_call)
+
+    def add_old_key(self) -> None:
+        """After `identify`: while a worker of release 0.9 is connected, also need the lock or permit that it takes for this call.
+
+        Raises what `identify` raises, and the errors of the cluster.
+        """
+        link = self.task.app.coord_link
+        if self.demand.old_path or not self.options.rules.locks:
+            return
+        if not old_workers.may_be_connected(link):
+            return
+        old_key = old_key_of(self._calculate_key)
+        if old_key is None:
+            return
+        path = self.options.rules.gate_path(self.task.name, old_key)
+        if path != self.lock_path and old_workers.is_any_connected(link):
+            self.demand = self.demand.with_old_path(path)
 
     def _value_of[T](self, option: str, evaluate: Callable[[Call], T]) -> T:
         """Return the value of an option for this call.  Only a function needs the models, whose validation takes time."""
@@ -332,13 +358,40 @@ class Run:
         return message_lock_path(self.task, message_id)
 
     @property
+    def lock_paths(self) -> tuple[str, ...]:
+        """`lock_path`, and the path of the old key if the run needs that, too."""
+        if self.demand.old_path:
+            return self.lock_path, self.demand.old_path
+        return (self.lock_path,)
+
+    @property
     def token(self) -> int | None:
         """The greatest fencing token.  Each later holder of one of the run's locks has a greater one."""
         return self.started_with or max((grant.token for grant in self.grants), default=self.ended_with)
 
     def is_own(self, need: Need) -> bool:
         """Whether the need is the lock or the permit of the run's own key, and not a shared limit."""
-        return self.options.rules.locks and need.path == self.lock_path
+        return self.options.rules.locks and need.path in self.lock_paths
+
+    def find_lock_in_use(self) -> str:
+        """Return the path at which to look for another run of the key.  A run in an old worker has only the old key's lock."""
+        if self.demand.old_path and self.task.app.coord_link.client().lock(self.lock_path).holder() is None:
+            return self.demand.old_path
+        return self.lock_path
+
+    def shown_path(self, path: str) -> str:
+        """Return the path that logs and events name for one that is in the way.  That is never an old key's, which shows secrets.
+
+        Even a run without an old key can wait behind a task that has one.
+        """
+        is_of_key = self.options.rules.locks and is_lock_of(self.task.name, path) and not path.endswith("/rate")
+        return self.lock_path if is_of_key else path
+
+    def shown_text(self, text: object) -> str:
+        """Return the text of an error that may name the path of the old key, with that of the run's key instead."""
+        if not self.demand.old_path:
+            return str(text)
+        return str(text).replace(self.demand.old_path, self.lock_path)
 
     def name_of(self, path: str) -> str:
         """Return what people call the lock or limit at a path: the run's key if it is the task's own."""
@@ -389,9 +442,13 @@ class Run:
         except LockLost, CoordUnavailable:
             raise
         except errors.RetryableError as error:
-            raise CoordUnavailable(self.key, reason=str(error)) from error
+            raise CoordUnavailable(self.key, reason=self.shown_text(error)) from self._as_cause(error)
         except errors.CoordError as error:
-            raise LockLost(self.key, reason=str(error)) from error
+            raise LockLost(self.key, reason=self.shown_text(error)) from self._as_cause(error)
+
+    def _as_cause(self, error: Exception) -> Exception | None:
+        """A traceback would show the text of the cause."""
+        return None if self.demand.old_path else error
 
     def _check_grant(self, grant: Grant) -> None:
         """For a run that goes on in an outage, only an operator's action is an error."""
@@ -457,7 +514,7 @@ class Run:
     def _on_lock_broken(self, broken: LockBroken) -> None:
         """Treat a break of this run's lock like the end of its lease."""
         if any(grant.broken() == broken for grant in self.grants):
-            self.stop(broken.describe())
+            self.stop(self.shown_text(broken.describe()))
 
     def stop(self, reason: str, cause: StopCause = StopCause.LOCK_TAKEN) -> None:
         """Stop the run as its loss policy says.  Any thread may call it."""

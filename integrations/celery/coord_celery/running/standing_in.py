@@ -41,18 +41,19 @@ def check(run: Run) -> Outcome | None:
         return dropped
 
     reads = Reads(run.task.app.coord_link.client())
-    lock = reads.lock(run.lock_path)
+    path = run.find_lock_in_use()
+    lock = reads.lock(path)
     if lock.holder is not None:
         holder_id = lock.holder.owner.label
         if holder_id == run.task_id:
             return None
-        return Outcome(Action.JOIN, path=run.lock_path, other=holder_id)
+        return Outcome(Action.JOIN, path=path, other=holder_id)
     if silent.is_lost(lock, run.task_id):
         return None
-    return _check_last_holder(run, silent, lock, reads)
+    return _check_last_holder(run, silent, path, lock, reads)
 
 
-def _check_last_holder(run: Run, silent: SilentHolder, lock: LockState, reads: Reads) -> Outcome | None:
+def _check_last_holder(run: Run, silent: SilentHolder, path: str, lock: LockState, reads: Reads) -> Outcome | None:
     """Return the outcome of a stand-in whose lock is free, and is not known to have been lost."""
     last_hold = silent.last_hold(lock)
     holder_id = silent.task_id if last_hold is None else last_hold.owner.label
@@ -60,7 +61,7 @@ def _check_last_holder(run: Run, silent: SilentHolder, lock: LockState, reads: R
     holder_state = stored_state(run.task, holder_id)
 
     # Read the lock again: a retry that has started since the first read is no longer queued.
-    lock_now = reads.lock(run.lock_path)
+    lock_now = reads.lock(path)
     was_taken = lock_now.holder is not None or _last_token(lock_now) != _last_token(lock)
     if has_retry or was_taken:
         return requeue(run.options, SingletonConflict(run.key, holder_id, "that task will be retried"))

@@ -6,6 +6,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from coord_celery.adapter.task import Arguments, as_sent
+from coord_celery.definition import old_key
 from coord_celery.definition.call_key import (
     KeyFunction,
     PassedOn,
@@ -46,6 +47,8 @@ class Internals:
 
     def key_by_options(self, args: Any, kwargs: Any) -> str:
         """Return the key that the options `key` and `unique_on` give a call, before it is hashed."""
+        if old_key.replaces_key(self._task):
+            return old_key.key_by_options(self._task, args, kwargs)
         options = self._task.coord_options
         key_of = partial(call_key, key=options.key, unique_on=options.rules.key_names, task_name=self._task.name)
         return self._calculate_key(key_of, options.key, args, kwargs)

@@ -17,7 +17,7 @@ from coord_celery.adapter.pools import slots_of
 from coord_celery.cluster.cleanup import cleanup
 from coord_celery.cluster.paths import app_path
 from coord_celery.definition.hashed_keys import hashed
-from coord_core import Client, JoinedMember
+from coord_core import Client, JoinedMember, __version__
 from coord_core.system.greenlets import RLock
 
 #: A group has at most this many members, and 512 KiB of metadata.  Further workers run as well, but are not listed.
@@ -75,6 +75,8 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     #: The task that has run the longest, if that is a while.
     long_task: LongTask | None = None
     freeze: Freeze | None = None
+    #: The worker's release of coord.  Workers of release 0.9 name none.
+    release: str = ""
 
     @classmethod
     def of(cls, worker: Any) -> WorkerInfo:
@@ -82,7 +84,11 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
         found = cls(os.urandom(8).hex(), worker.hostname, pool, slots_of(worker), app.coord_link.settings.events_topic)
         queues = sorted(queue.name for queue in app.amqp.queues.consume_from.values() if not queue.auto_delete)
         return found.changed(
-            queues=queues, definitions=definitions_of(app), activity=DISCONNECTED, activity_since=round(time.time())
+            queues=queues,
+            definitions=definitions_of(app),
+            activity=DISCONNECTED,
+            activity_since=round(time.time()),
+            release=__version__,
         )
 
     def changed(self, queues: Sequence[str] | None = None, **fields: Any) -> WorkerInfo:

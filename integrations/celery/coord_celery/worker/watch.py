@@ -1,4 +1,4 @@
-"""`Watch`: a periodic job that the worker with the dispatcher (`waiting/task_dispatcher.py`) does for all workers of its app."""
+"""`Watch`: a periodic job of a worker.  The worker with the dispatcher (`waiting/task_dispatcher.py`) does most of them for all."""
 
 import logging
 import threading
