@@ -1,1 +1,1 @@
-"""The commands `celery coord ...`: one file for each noun; `main` has the group."""
+"""The commands `celery coord ...`: one file for each noun; `main` has the group, and `call` the options that find a key."""

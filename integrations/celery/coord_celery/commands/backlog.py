@@ -14,8 +14,9 @@ from celery import Celery
 from celery.app.task import Context
 from kombu import compression, serialization
 
-from coord_celery.cluster.paths import ROOT, WORKFLOW_TASK, is_lock_of, is_spare, limit_of_rate, project_path
+from coord_celery.cluster.paths import ROOT, WORKFLOW_TASK, is_lock_of, is_spare, limit_of_rate, pending_path, project_path
 from coord_celery.config.project import Project
+from coord_celery.definition.call_key import key_of_message
 from coord_celery.definition.limit import root_of
 from coord_celery.messages.headers import COMPRESSION_HEADER, PROJECT_HEADER, ParkedHeader, Reservation, original_id, own_headers
 from coord_celery.messages.signing import Keyring
@@ -38,6 +39,8 @@ class Selection:
 
     tasks: frozenset[str] | None = None
     queues: frozenset[str] | None = None
+    #: The key of the selected calls, as the cluster has it.  It needs one selected task, which the app has.
+    key: str | None = None
 
     def has_task(self, name: str) -> bool:
         return self.tasks is None or name in self.tasks
@@ -154,6 +157,9 @@ class Backlog:
         self.queues.add(queue)
         if not (self._selection.has_task(route.task) and self._selection.has_queue(queue)):
             return
+        key = self._selection.key
+        if key is not None and not path.startswith(pending_path(route.task, key)):
+            return
         if call.state == "duplicate":
             self.with_duplicates.append(Reservation(path, call.ticket))
             return
@@ -207,11 +213,24 @@ class Backlog:
         self.queues.add(queue)
 
         is_selected = self._selection.has_task(call.task) and self._selection.has_queue(queue)
-        if not is_selected:
+        if not is_selected or not self._has_selected_key(call):
             return
         if key == gate and self._holders.is_running(call):
             return  # a copy of a running message, which is the only one left if that worker dies
         self.calls.append(call)
+
+    def _has_selected_key(self, call: WaitingCall) -> bool:
+        """Calls with many keys can wait in one queue, so only its message has the key of a call."""
+        if self._selection.key is None:
+            return True
+        request = request_of(self._app, call)
+        if request.args is None:
+            return False
+        try:
+            key = key_of_message(self._app.tasks[call.task], request.args, request.kwargs, request.headers)
+        except Exception:  # noqa: BLE001 - the user's key function can raise anything, and it did not for the selected call
+            return False
+        return key == self._selection.key
 
     def count_turns(self) -> tuple[int, bool]:
         """Return how many turns of selected calls have not reached a worker, and whether that is exact or an upper bound.
@@ -226,7 +245,7 @@ class Backlog:
                 unselected_turns[parked.key] += 1
 
         count = 0
-        is_exact = self._selection.queues is None and not self.of_other_projects
+        is_exact = self._selection.queues is None and self._selection.key is None and not self.of_other_projects
         for status in keys_of(lot, page_size=PIECES_NAMED_MAX):
             key = status.key
             turns = status.called - unselected_turns[key]

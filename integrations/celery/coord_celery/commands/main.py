@@ -11,6 +11,7 @@ from celery.exceptions import ImproperlyConfigured
 
 from coord_celery.app import init_app
 from coord_celery.commands.beat import beat
+from coord_celery.commands.call import with_lock_path
 from coord_celery.commands.events import events
 from coord_celery.commands.pause import pause, resume
 from coord_celery.commands.purge import purge
@@ -21,6 +22,8 @@ from coord_core.cli.main import NOUNS, run
 from coord_core.cli.standard_files import escape_unprintable
 from coord_core.errors import CoordError
 from coord_core.text import escaped
+
+_NOUNS_WITH_KEYS = ("locks", "parking")
 
 
 class CoordGroup(click.Group):
@@ -47,7 +50,8 @@ def forwarded(noun: str) -> click.Command:
     @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
     @click.pass_context
     def command(ctx: click.Context, arguments: tuple[str, ...]) -> None:
-        ctx.exit(run(["--url", ctx.obj.app.coord_link.settings.url, noun, *arguments]))
+        words = with_lock_path(ctx, arguments) if noun in _NOUNS_WITH_KEYS else arguments
+        ctx.exit(run(["--url", ctx.obj.app.coord_link.settings.url, noun, *words]))
 
     return command
 
@@ -70,6 +74,11 @@ def coord() -> None:
       celery -A shop coord refused ls               waiting tasks that must not run
       celery -A shop coord beat ls                  periodic tasks
       celery -A shop coord events                   call the @on_event handlers
+
+    In place of a key, or of the name of its lock, you can give the task and the call's --args, --kwargs and --tenant:
+
+    \b
+      celery -A shop coord locks why shop.sync_user --args '["anna"]'
     """
 
 

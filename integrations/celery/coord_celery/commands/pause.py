@@ -4,11 +4,13 @@ import click
 from celery import Celery
 
 from coord_celery.cluster.paths import shared_path
+from coord_celery.commands.call import GivenCall, call_options
 from coord_celery.definition.limit import Limit, limits_of
 from coord_core.cli.durations import DURATION, show_duration
 from coord_core.text import escaped
 
 _name = click.argument("name")
+_task = click.argument("task", required=False)
 _key = click.option("--key", help="Only this key of a limit that has keys.")
 
 
@@ -21,6 +23,16 @@ def find_limit(app: Celery, name: str, key: str | None) -> Limit:
     if key is not None and limit.key is None:
         raise click.ClickException(escaped(f"the limit {name!r} has no key: leave out --key"))
     return limit
+
+
+def _selected_key(app: Celery, limit: Limit, task: str | None, key: str | None, call: GivenCall | None) -> str | None:
+    if call is None:
+        if task is not None:
+            raise click.UsageError("a task only serves to find a key: also give the call's --args or --kwargs, or use --key")
+        return key
+    if key is not None:
+        raise click.UsageError("give either --key or the call's arguments")
+    return call.limit_key(app, task, limit)
 
 
 def _remove_limit_of_0(app: Celery, limit: Limit, key: str | None) -> bool:
@@ -39,31 +51,40 @@ def _describe(name: str, key: str | None) -> str:
 @click.command()
 @_name
 @click.argument("duration", type=DURATION)
+@_task
 @_key
+@call_options
 @click.pass_context
-def pause(ctx: click.Context, name: str, duration: float, key: str | None) -> None:
+def pause(ctx: click.Context, name: str, duration: float, task: str | None, key: str | None, call: GivenCall | None) -> None:
     """Start no task that has the limit NAME for DURATION.
 
-    Running tasks go on, and others wait.  If the limit is paused already, the later end counts.
+    Running tasks go on, and others wait.  If the limit is paused already, the later end counts.  With TASK and a call's
+    arguments, the pause is for that call's key of the limit, in all tasks.
 
     \b
-    Example:
+    Examples:
       celery -A shop coord pause crm 10m
+      celery -A shop coord pause repository 10m shop.deploy --args '["acme/shop"]'
     """
-    left_s = find_limit(ctx.obj.app, name, key).pause(duration, key, ctx.obj.app)
+    limit = find_limit(ctx.obj.app, name, key)
+    key = _selected_key(ctx.obj.app, limit, task, key, call)
+    left_s = limit.pause(duration, key, ctx.obj.app)
     click.echo(f"{_describe(name, key)} is paused for {show_duration(left_s)}")
 
 
 @click.command()
 @_name
+@_task
 @_key
+@call_options
 @click.pass_context
-def resume(ctx: click.Context, name: str, key: str | None) -> None:
+def resume(ctx: click.Context, name: str, task: str | None, key: str | None, call: GivenCall | None) -> None:
     """End the pause of the limit NAME now, and undo `set_limit(0)`.
 
     The pause of a whole limit and those of its keys are separate: each needs its own resume.
     """
     limit = find_limit(ctx.obj.app, name, key)
+    key = _selected_key(ctx.obj.app, limit, task, key, call)
     was_paused, was_stopped = limit.resume(key, ctx.obj.app), _remove_limit_of_0(ctx.obj.app, limit, key)
     if was_paused or was_stopped:
         click.echo(f"the pause of {_describe(name, key)} is over")

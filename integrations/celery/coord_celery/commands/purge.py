@@ -15,6 +15,7 @@ import click
 from celery import Celery
 
 from coord_celery.commands.backlog import Backlog, Selection, WaitingCall, limits_by_task
+from coord_celery.commands.call import GivenCall, call_options
 from coord_celery.commands.pause import find_limit
 from coord_celery.commands.purged_calls import Purger
 from coord_celery.commands.table import table
@@ -29,12 +30,15 @@ _AGAIN = "run the command again for the remaining calls"
 
 @click.command()
 @click.argument("task", required=False)
+@call_options
 @click.option("--limit", metavar="NAME", help="Only calls of the tasks that have this Limit.")
 @click.option("-Q", "--queue", "queues", metavar="NAMES", multiple=True, help="Only calls for these queues, separated by commas.")
 @click.option("-f", "--force", is_flag=True, help="Do not ask for a confirmation.")
 @click.pass_context
-def purge(ctx: click.Context, task: str | None, limit: str | None, queues: tuple[str, ...], force: bool) -> None:
-    """Delete the calls that wait in the cluster: all of the app, or those of TASK.
+def purge(
+    ctx: click.Context, task: str | None, call: GivenCall | None, limit: str | None, queues: tuple[str, ...], force: bool
+) -> None:
+    """Delete the calls that wait in the cluster: all of the app, those of TASK, or those of one key.
 
     These include debounced and replaceable calls.  They end as REVOKED.  This needs no worker, and cannot be undone.  Running tasks
     go on.  Messages in the broker stay: `celery purge` deletes those.
@@ -44,7 +48,8 @@ def purge(ctx: click.Context, task: str | None, limit: str | None, queues: tuple
       celery -A shop coord purge shop.send_mail
     """
     app = ctx.obj.app
-    selection = Selection(tasks=_selected_tasks(app, task, limit), queues=_selected_queues(queues))
+    key = None if call is None else call.key(app, task)
+    selection = Selection(tasks=_selected_tasks(app, task, limit), queues=_selected_queues(queues), key=key)
     backlog = Backlog(app, selection)
     backlog.read()
     _check_names("task", selection.tasks, known={*app.tasks, *backlog.tasks})

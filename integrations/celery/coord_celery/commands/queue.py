@@ -9,6 +9,7 @@ from celery import Celery
 
 from coord_celery.cluster.paths import reservation_path, reservations_prefix
 from coord_celery.commands.backlog import Backlog, Selection
+from coord_celery.commands.call import GivenCall, call_options
 from coord_celery.commands.purge import delete
 from coord_celery.commands.table import table
 from coord_celery.commands.tasks import ask
@@ -41,6 +42,14 @@ def keys_of(app: Celery, task_name: str | None = None, key: str | None = None, m
     return ask(app, read)
 
 
+def _selected_key(app: Celery, task_name: str | None, key: str | None, call: GivenCall | None) -> str | None:
+    if call is None:
+        return key
+    if key is not None:
+        raise click.UsageError("give either a key or the call's arguments")
+    return call.key(app, task_name)
+
+
 def _prefix_of(task_name: str | None, key: str | None) -> str:
     if task_name is None or key is None:
         return reservations_prefix(task_name)
@@ -63,11 +72,13 @@ def queue() -> None:
 @queue.command()
 @_task
 @_key
+@call_options
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of tasks.")
 @click.pass_context
-def ls(ctx: click.Context, task: str | None, key: str | None, as_json: bool, limit: int) -> None:
-    """List the queued tasks, those of TASK, or the one with KEY."""
+def ls(ctx: click.Context, task: str | None, key: str | None, call: GivenCall | None, as_json: bool, limit: int) -> None:
+    """List the queued tasks, those of TASK, or the one with KEY or with these arguments."""
+    key = _selected_key(ctx.obj.app, task, key, call)
     found = keys_of(ctx.obj.app, task, key, limit + 1)
     lines = map(_format_json, found[:limit]) if as_json else table(_COLUMNS, map(_format_row, found[:limit]))
     for line in lines:
@@ -87,22 +98,25 @@ def pending(ctx: click.Context, task: str | None) -> None:
 @queue.command()
 @_task
 @_key
+@call_options
 @click.option("--all", "is_all", is_flag=True, help="The keys of all tasks.")
 @click.pass_context
-def clear(ctx: click.Context, task: str | None, key: str | None, is_all: bool) -> None:
-    """Free the keys of TASK, or one KEY, so that the next call is sent.
+def clear(ctx: click.Context, task: str | None, key: str | None, call: GivenCall | None, is_all: bool) -> None:
+    """Free the keys of TASK, or one key, so that the next call is sent.
 
     Use it if the messages are lost.  Locks of running tasks are not affected.  If a message is not lost after all, its task still
     runs, but not at the same time as another one with its key.  But debounced and replaceable calls that the cluster keeps are
     deleted, and end as REVOKED.
 
     \b
-    Example:
+    Examples:
       celery -A shop purge && celery -A shop coord queue clear --all
+      celery -A shop coord queue clear shop.sync_user --args '["anna"]'
     """
     if (task is None) != is_all:
         raise click.UsageError("give a task, or --all")
     app = ctx.obj.app
+    key = _selected_key(app, task, key, call)
     found = keys_of(app, task, key)
     freed = {each.path for each in found if each.call is not None}
     if freed:
@@ -112,7 +126,7 @@ def clear(ctx: click.Context, task: str | None, key: str | None, is_all: bool) -
             delete(app, backlog.calls)
     freed |= {each.path for each in found if _clear_reservation(app, each)}
     number = len(freed)
-    nothing = "nothing to do: no such task is queued" + ("; `queue ls` shows how to write a key" if key else "")
+    nothing = "nothing to do: no such task is queued" + ("; `queue ls` shows the keys" if key else "")
     click.echo(f"freed {plural(number, 'key')}" if number else nothing)
 
 

@@ -10,10 +10,12 @@ import msgspec
 from celery import Celery
 
 from coord_celery.beat.settings import BeatSettings
-from coord_celery.cluster.paths import name_of_app
+from coord_celery.cluster.paths import lock_path, name_of_app, resource_at
+from coord_celery.commands.call import GivenCall, call_options
 from coord_celery.commands.table import table
 from coord_celery.reservations.read_first import without_errors
 from coord_celery.watching.monitoring import room
+from coord_celery.watching.monitoring.history import indexed_key
 from coord_celery.watching.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.watching.monitoring.problem import LEVELS, sentences, without_repeated_advice
 from coord_celery.watching.monitoring.projects import Projects
@@ -46,22 +48,28 @@ def _read_overview(app: Celery, reports: Mapping[str, AppReport] | None = None) 
 
 @click.command()
 @click.argument("words", metavar="[WORD]...", nargs=-1)
+@call_options
 @click.option("--state", type=click.Choice([state.value for state in State]), help="Only tasks in this state.")
 @click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number of tasks.")
 @_json
 @click.pass_context
-def tasks(ctx: click.Context, words: tuple[str, ...], state: str | None, limit: int, as_json: bool) -> None:
+def tasks(ctx: click.Context, words: tuple[str, ...], call: GivenCall | None, state: str | None, limit: int, as_json: bool) -> None:
     """List tasks with their states, the latest first.
 
-    Each WORD is a part of a task's id, name, key, arguments, worker or exception.  Without coord_events_topic, only tasks are known
-    that hold a lock, are parked or have reserved a key.
+    Each WORD is a part of a task's id, name, key, worker or exception.  With a call's arguments, the first WORD is the full name of
+    its TASK.  Without coord_events_topic, only tasks are known that hold a lock, are parked or have reserved a key.
 
     \b
-    Example:
+    Examples:
       celery -A shop coord tasks shop.sync --state waiting
+      celery -A shop coord tasks shop.sync --args '["anna"]'
     """
+    name = words[0] if words else None
+    key = None if call is None else call.key(ctx.obj.app, name)
     overview = _read_overview(ctx.obj.app)
     found = [task for task in matching(overview.tasks, " ".join(words)) if state in (None, task.state)]
+    if key is not None:
+        found = _with_key(found, words[0], key)
     shown = found[:limit]
     columns = ("task", "key", "id", "state", "since", "worker", "detail")
     for line in (json.dumps(msgspec.to_builtins(task)) for task in shown) if as_json else table(columns, map(_format_row, shown)):
@@ -130,6 +138,14 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     elif uses_rabbitmq and not as_json:  # an alarm may be the cause of the problems
         click.echo(f"not checked: {_ALARMS}", err=True)
     ctx.exit(1 if any(LEVELS.index(problem.level) <= LEVELS.index(fail_on) for problem in problems) else 0)
+
+
+def _with_key(found: list[TaskInfo], name: str, key: str) -> list[TaskInfo]:
+    """A task's key is from its events or from a path.  Each shortens a long key in its own way."""
+    resource = resource_at(lock_path(name, key))
+    assert resource is not None
+    spellings = (indexed_key(key), resource.key)
+    return [task for task in found if task.name == name and task.key in spellings]
 
 
 def _as_dict(record: msgspec.Struct) -> dict[str, object]:

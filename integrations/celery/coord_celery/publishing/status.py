@@ -43,9 +43,7 @@ class StatusQuery:
     """The status query for one call.  It is created in the caller's thread, which knows the tenant; any thread can run it."""
 
     def __init__(self, task: Singleton, args: Any, kwargs: Any) -> None:
-        if task.typing and not _has_key_arguments(task, args, kwargs):
-            task.__header__(*args, **kwargs)  # This raises `TypeError` for wrong arguments, as `delay` would.
-
+        check_arguments(task, args, kwargs)
         headers: dict[str, Any] = {}
         set_tenant_header(task, headers)
         self._task = task
@@ -145,9 +143,15 @@ class StatusQuery:
         return self._task.app.coord_link.settings.project
 
 
-def _has_key_arguments(task: Singleton, args: Any, kwargs: Any) -> bool:
+def check_arguments(task: Any, args: Any, kwargs: Any) -> None:
+    """Raise `TypeError` for wrong arguments, as `delay` would.  Those that the key does not need may be missing."""
+    if task.typing and not _has_key_arguments(task, args, kwargs):
+        task.__header__(*args, **kwargs)
+
+
+def _has_key_arguments(task: Any, args: Any, kwargs: Any) -> bool:
     """Whether these arguments are enough to calculate the key, even if the task has more."""
-    options = task.singleton
+    options = task.coord_options
     if callable(options.key):
         return False
     if options.key is None and options.rules.key_names is None:  # all arguments are in the key

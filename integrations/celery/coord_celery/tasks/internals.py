@@ -57,8 +57,11 @@ class Internals:
         """Return a call's key for one of the task's `limits`; None if that has none."""
         if limit.key is None:
             return None
-        key = self._calculate_key(partial(limit_key, key=limit.key), limit.key, args, kwargs)
-        return hashed(self._task.app, key)
+        return hashed(self._task.app, self.unhashed_limit_key(limit, args, kwargs))
+
+    def unhashed_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str:
+        assert limit.key is not None
+        return self._calculate_key(partial(limit_key, key=limit.key), limit.key, args, kwargs)
 
     def limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int:
         """Return how much of one of the task's `limits` a call uses.  Raises `ValueError` if the cost is invalid or never fits."""

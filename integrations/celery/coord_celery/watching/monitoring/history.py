@@ -182,6 +182,10 @@ _decode_sent = msgspec.json.Decoder(_SentEvent).decode
 _decode_full = msgspec.json.Decoder(FullEvent).decode
 
 
+def indexed_key(key: str) -> str:
+    return key[:_TEXT_MAX]
+
+
 def _parse_event(payload: bytes, decode: Any) -> Any:
     """Decode an event; return None if the payload is not one."""
     try:
@@ -291,7 +295,7 @@ class History(TopicIndex):
         _update_name(record, event)
         # "*" is the key of a task whose calls all share one key.  A workflow keeps the path of its lock.
         if event.coord.key not in ("", "*") and _describes_call(record, event):
-            record.key = event.coord.key[:_TEXT_MAX]
+            record.key = indexed_key(event.coord.key)
 
         record.offsets.append(offset)
         if len(record.offsets) > TIMELINE_MAX:
