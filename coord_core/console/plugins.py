@@ -123,6 +123,10 @@ class Plugin:
         """Return the key under which work waits for a lock in one of its parking lots."""
         return None
 
+    def preview(self, payload: bytes) -> bytes:
+        """Return what the page of a topic shows of a message.  The plugin leaves secrets out of its own messages."""
+        return payload
+
     async def menu(self, visit: Visit) -> Sequence[MenuItem]:
         """Return what the plugin adds to the menu.  Raises nothing: pages are also shown during an outage."""
         return ()
@@ -165,6 +169,11 @@ class Plugins:
 
     def work_at(self, path: str) -> str:
         return next(filter(None, (plugin.work_at(path) for plugin in self.all)), "")
+
+    def preview(self, payload: bytes) -> bytes:
+        for plugin in self.all:
+            payload = plugin.preview(payload)
+        return payload
 
     def of_lot(self, lot: str) -> Plugin | None:
         return next((plugin for plugin in self.all if plugin.owns_lot(lot)), None)

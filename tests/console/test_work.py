@@ -44,7 +44,7 @@ async def test_work_page_shows_celery_tasks_and_schedules(nodes: Nodes, open_con
             assert expected in page.text
         for path in ("/", "/work/beat"):
             assert re.search("every minute .* celery beat", (await browser.get(path)).text)
-        assert "shop.mail (4711,) task-3" in (await browser.get(f"/work/tasks?topic={namespace}/celery/events&find=h1")).text
+        assert "shop.mail task-3" in (await browser.get(f"/work/tasks?topic={namespace}/celery/events&find=h1")).text
         parked = await browser.get(f"/work/parked?name={namespace}{lot.path}&key={lock_path('shop.report', '7')}")
         assert "task-2" in parked.text
 

@@ -9,6 +9,7 @@ from starlette.routing import Route
 
 from coord_core.client.for_plugins import AsyncClient, TopicMessage
 from coord_core.console.pages.sessions import number
+from coord_core.console.plugins import Plugins
 from coord_core.console.search import ROWS
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import NotFound
@@ -51,7 +52,7 @@ async def topic(visit: Visit) -> Page:
     facts = {
         "name": name,
         "state": state,
-        "messages": [format_message(each) for each in reversed(messages)],
+        "messages": [format_message(each, visit.plugins) for each in reversed(messages)],
         "older": max(state.earliest, messages[0].offset - MESSAGES) if messages and messages[0].offset > state.earliest else None,
         "newer": messages[-1].offset + 1 if messages and messages[-1].offset + 1 < state.end else None,
         "start": start,
@@ -60,9 +61,9 @@ async def topic(visit: Visit) -> Page:
     return Page("topic", facts)
 
 
-def format_message(message: TopicMessage) -> dict[str, Any]:
+def format_message(message: TopicMessage, plugins: Plugins) -> dict[str, Any]:
     """Return a message's fields for display.  Bytes that are not UTF-8 are shown with Python's escapes."""
-    payload, published_at = message.payload, message.published_at
+    payload, published_at = plugins.preview(message.payload), message.published_at
     assert isinstance(published_at, datetime)
     try:
         text = payload.decode()
@@ -75,7 +76,7 @@ def format_message(message: TopicMessage) -> dict[str, Any]:
         "headers": {name: value.decode(errors="backslashreplace")[:200] for name, value in list(message.headers.items())[:20]},
         "lines": text[:SHOWN_MAX].splitlines(),
         "left_out": max(0, len(text) - SHOWN_MAX),
-        "bytes": len(payload),
+        "bytes": len(message.payload),
     }
 
 

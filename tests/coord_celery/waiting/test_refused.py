@@ -97,7 +97,7 @@ def test_operator_can_drop_refused_tasks(shop):
             tasks.add(next(pieces), "a test")
     assert lot.info() is None
     heading, *rows = refused(shop, "ls")
-    assert heading.split() == ["ID", "TASK", "ARGUMENTS", "SINCE", "WHY"]
+    assert heading.split() == ["ID", "TASK", "CALLBACKS", "SINCE", "WHY"]
     assert [row.split()[0] for row in rows] == ["a", r"b\n", "c"]
     code, output = invoke(shop.app, "refused", "run", "a", "unknown")
     assert code == 1

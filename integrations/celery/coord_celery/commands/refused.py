@@ -14,9 +14,7 @@ from coord_celery.waiting.refused import RefusedTask, RefusedTasks
 from coord_core.cli.durations import show_duration
 from coord_core.text import escaped
 
-_COLUMNS = ("id", "task", "arguments", "since", "why")
-#: Maximum length of the arguments in the table.
-_ARGUMENTS_WIDTH = 60
+_COLUMNS = ("id", "task", "callbacks", "since", "why")
 
 _ids = click.argument("ids", metavar="[ID]...", nargs=-1)
 _all = click.option("--all", "is_all", is_flag=True, help="All refused tasks, in their order.")
@@ -53,7 +51,7 @@ def ls(ctx: click.Context, as_json: bool, limit: int) -> None:
 @_all
 @click.pass_context
 def run(ctx: click.Context, ids: tuple[str, ...], is_all: bool) -> None:
-    """Run refused tasks, whether they are signed or not, and whatever project they belong to: look at them first.
+    """Run refused tasks, whether they are signed or not, and whatever project they belong to: look at `refused ls --json` first.
 
     \b
     Example:
@@ -105,17 +103,15 @@ def _tasks(app: Celery) -> RefusedTasks:
 def _format_row(task: RefusedTask) -> list[str]:
     why = task.why or "it may run with the present settings; the worker's log says why it did not"
     name = "-" if task.message is None else str(task.message.headers.get("task"))
-    return [task.id, name, _format_call(task.call), show_duration(task.parked.waited), why]
+    return [task.id, name, _format_callbacks(task.call), show_duration(task.parked.waited), why]
 
 
-def _format_call(call: Any) -> str:
-    """Return the arguments as short text, and whether further tasks follow: these run, too."""
+def _format_callbacks(call: Any) -> str:
+    """Return whether further tasks follow: these run, too.  The table has no arguments, because they can be secrets."""
     match call:
-        case [args, kwargs, *more]:
-            text = json.dumps([args, kwargs], ensure_ascii=False)
-            shown = text if len(text) <= _ARGUMENTS_WIDTH else f"{text[: _ARGUMENTS_WIDTH - 3]}..."
-            is_alone = all(not isinstance(embedded, dict) or not any(embedded.values()) for embedded in more)
-            return shown if is_alone else f"{shown} and callbacks"
+        case [_, _, *more]:
+            has_callbacks = any(isinstance(embedded, dict) and any(embedded.values()) for embedded in more)
+            return "yes" if has_callbacks else "no"
     return "-"
 
 

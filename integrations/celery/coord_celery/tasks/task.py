@@ -275,6 +275,16 @@ class GuardedTask(Task):  # type: ignore[misc]
         """
         return publish_many(self, calls, GuardedTask)
 
+    def retry(self, *args: Any, **options: Any) -> Any:
+        """Retry the task as Celery does.  But the text of `MaxRetriesExceededError` has no arguments, which can be secrets."""
+        try:
+            return super().retry(*args, **options)
+        except self.MaxRetriesExceededError as error:
+            is_given = any(error is value for value in (*args, *options.values()))
+            if not is_given:
+                error.args = (f"Can't retry {self.name}[{self.request.id}]",)
+            raise
+
     def signature_from_request(
         self, request: Any = None, args: Any = None, kwargs: Any = None, queue: Any = None, **options: Any
     ) -> Any:

@@ -205,12 +205,6 @@ def test_single_failure_of_yesterday_is_only_a_notice(stage, console, failures, 
     assert (console.headline()[0], console.worst()[0]) == (headline, level)
 
 
-def test_failure_names_the_arguments_of_its_call(stage, console):
-    stage.outcomes("failed", detail="KeyError()")
-    stage.publish(delivery("t0", args="('acme',)", ago=0))
-    assert "KeyError(), for the arguments ('acme',)" in console.get("/").text.replace(" ,", ",")
-
-
 @pytest.mark.parametrize(
     "notice",
     [

@@ -1,5 +1,6 @@
 """`CeleryPlugin`: adds Celery's tasks to the console's own pages."""
 
+import json
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -12,6 +13,7 @@ from coord_celery.watching.console.metrics import metrics_of
 from coord_celery.watching.console.pages import TaskPages, ask_projects, link_to, shared_context
 from coord_celery.watching.console.repairs import Repairs, button_for
 from coord_celery.watching.monitoring.checks.waits import gate_text
+from coord_celery.watching.monitoring.history import RECEIVED
 from coord_celery.watching.monitoring.monitor import Overview, matching
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import Kind, Repair, without_repeated_advice
@@ -71,6 +73,17 @@ class CeleryPlugin(Plugin):
         if not lock.startswith(f"{namespace}/"):
             return None
         return lock.removeprefix(namespace)
+
+    def preview(self, payload: bytes) -> bytes:
+        """Leave out the arguments of a task's event.  The events topic and its dead letters can have any name."""
+        try:
+            event = json.loads(payload)
+        except ValueError, RecursionError:
+            return payload
+        if not isinstance(event, dict) or event.get("type") != RECEIVED:
+            return payload
+        shown = {name: value for name, value in event.items() if name not in ("args", "kwargs")}
+        return json.dumps(shown, separators=(",", ":")).encode()
 
     async def menu(self, visit: Visit) -> Sequence[MenuItem]:
         projects = await visit.ask_for_menu("celery menu", lambda _: ask_projects(visit), fresh_s=1.0)

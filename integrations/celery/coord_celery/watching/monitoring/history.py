@@ -2,6 +2,8 @@
 
 It has what lists and statistics need.  The full events of one task, with its result and traceback, are read again by their offsets.
 Every client that may use the topic can publish events, so all fields are validated and truncated.
+
+Rule: the arguments of a call are never read, because any of them can be a secret.  Its key identifies the call.
 """
 
 import asyncio
@@ -61,8 +63,6 @@ class Event(msgspec.Struct, gc=False):
     timestamp: float = 0
     record_id: tuple[str, str, int, str] = ("", "", 0, "")
     name: str | None = None
-    args: Any = None
-    kwargs: Any = None
     eta: str | None = None
     runtime: float | None = None
     exception: str | None = None
@@ -158,7 +158,6 @@ class TaskRecord(msgspec.Struct, gc=False):
 
     id: str
     name: str = ""
-    arguments: str = ""
     key: str = ""
     #: The beat entry that has published the task.
     entry: str = ""
@@ -434,8 +433,6 @@ def _describes_call(record: TaskRecord, event: Event) -> bool:
 def _apply_received(record: TaskRecord, delivery: Delivery, event: Event, when: float) -> None:
     details = event.coord
     if _describes_call(record, event):
-        arguments = [str(part) for part in (event.args, event.kwargs) if part not in (None, "", "()", "[]", "{}")]
-        record.arguments = " ".join(arguments)[:_TEXT_MAX]
         record.entry = details.entry[:_TEXT_MAX]
     record.workflow = details.workflow[:_TEXT_MAX] if details.workflow != record.id else ""
 

@@ -185,7 +185,7 @@ class Overview:
 
 
 def matching(tasks: Sequence[TaskInfo], text: str) -> Sequence[TaskInfo]:
-    """Return the tasks that have all words of the text in their id, name, key, arguments, worker, state or exception."""
+    """Return the tasks that have all words of the text in their id, name, key, worker, state or exception."""
     words = text.casefold().split()
     if not words:
         return tasks
@@ -203,7 +203,7 @@ def _text_of(task: TaskInfo) -> str:
     state = _STATE_SEARCH_TERMS.get(task.state, task.state)
     if task.shown_state != task.state:
         state += f" {task.shown_state}"
-    return " ".join((task.id, task.name, task.key, task.arguments, task.worker, task.exception, task.entry, state)).casefold()
+    return " ".join((task.id, task.name, task.key, task.worker, task.exception, task.entry, state)).casefold()
 
 
 class Monitor:

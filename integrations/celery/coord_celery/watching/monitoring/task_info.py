@@ -35,7 +35,6 @@ class TaskInfo(msgspec.Struct, gc=False):
     #: The task's name; "" if only its id is known.
     name: str = ""
     key: str = ""
-    arguments: str = ""
     state: State = State.UNKNOWN
     since: float = 0
     #: An explanation of the state, worded as the end of a sentence.

@@ -134,8 +134,8 @@ def _describe_error(failure: Run, namespace: Namespace) -> str:
         error = "It expired before a worker could start it"
 
     record = namespace.record_of(failure.task_id)
-    if record and record.arguments:
-        return f"{error}, for the arguments {quoted(record.arguments)}"
+    if record and record.key:
+        return f"{error}, for the key {quoted(record.key)}"
     return error
 
 
