@@ -240,7 +240,10 @@ def commands(code: Code) -> Iterator[str]:
             )
         else:
             theirs = program != "coord" and words and words[0] not in coord.list_commands(click.Context(coord))
-            yield from (f"{program} ... {word}" for word in _unknown_command_words(celery_coord if theirs else coord, words))
+            unknown = _unknown_command_words(celery_coord if theirs else coord, words)
+            if program != "coord" and words[:1] in (["locks"], ["parking"]):  # the plugin adds options to these commands of coord
+                unknown = (word for word in unknown if word not in ("--args", "--kwargs", "--tenant"))
+            yield from (f"{program} ... {word}" for word in unknown)
     if code.language is None and (option := re.match(r"--[a-z][a-z.-]+", code.text)) and option[0] not in _all_options():
         yield option[0]
 

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.xdist_group("reference")
 #: Members that a base class of Python, Celery or Airflow defines and documents.
 OVERRIDES = {
     "coord_core": "send throw",
-    "coord_celery": "abstract args bind consume on_bound process replace signature_from_request",
+    "coord_celery": "abstract args bind consume on_bound process replace retry signature_from_request",
     "coord_airflow": """
         conn_name_attr conn_type create_shared_stream_producer default_conn_name execute execute_complete filter_shared_stream
         hook_name is_setup leaves on_kill operator_extra_links partial poke pre_execute prepare_template resume_execution roots run
