@@ -34,5 +34,5 @@ class OrderTest(TestCase):
 
     def test_task_counts_the_orders(self):
         Order.objects.create(product="pen")
-        count_orders("pen")  # a direct call takes no lock
+        count_orders("pen")  # outside of a worker, a direct call takes no lock
         assert Total.objects.get(product="pen").orders == 1

@@ -17,6 +17,7 @@ from coord_celery.brokers.redis.safe_fetching import FullRedisStep, SafeRedisSte
 from coord_celery.brokers.redis.support import RedisSupportStep
 from coord_celery.cluster.link import AppLink
 from coord_celery.cluster.revoked import record_sent
+from coord_celery.definition.stacked import refuse_second_decorator
 from coord_celery.events.bootsteps import DispatcherStep, EventsStep, HandlersStep
 from coord_celery.tasks import events_task
 from coord_celery.tasks.task import bind_callbacks
@@ -47,6 +48,7 @@ def init_app(app: Celery) -> Celery:
         prepare_redis_connections(app, add_redis_timeouts)
         wrap_send_task(app, callbacks.send_task)
         wrap_sent_commands(app, record_sent)
+        refuse_second_decorator(app)
         starter.register(app)
         events_task.register(app)
     signals.connect(callbacks)

@@ -16,7 +16,6 @@ from coord_celery.adapter.sending import Send, wrap_producers
 from coord_celery.adapter.tracer import Tracer, outcome_of_stop, wrap_tracer
 from coord_celery.brokers.rabbitmq.support import confirming
 from coord_celery.definition.declaration import check_plain
-from coord_celery.definition.stacked import log_if_stacked
 from coord_celery.events.calls import calls
 from coord_celery.events.recorder import Recording
 from coord_celery.messages.copies import acknowledge_former
@@ -66,6 +65,7 @@ def _send_now(app: Celery, send: Send, /, *call: Any, **options: Any) -> Any:
 def on_pool_process(app: Celery) -> None:
     if hasattr(app, "coord_link"):
         app.coord_link.become_pool_process()
+        runner.install_lost_handler(app.coord_link)  # now, because a direct call in another thread could not
         for task in app.tasks.values():
             wrap_tracer(task, trace)
 
@@ -108,7 +108,6 @@ def prepare(
     record = Recording.of if records else None
     observe = None if observer is None else observer.observe
     wrap_tracer(task, trace)
-    log_if_stacked(task)
     if isinstance(task, GuardedTask):
         hooks.install(type(task))  # the program may have replaced a hook of the class since Celery bound the task
         duties = Duties(

@@ -1,13 +1,15 @@
-"""`@app.task` above `@singleton_task` or `@limited_task` makes a plain task whose body is the guarded one."""
+"""Celery's task decorator above `@singleton_task` or `@limited_task`."""
 
 import functools
 
 import pytest
-from coord_celery import SingletonConflict, callbacks, limited_task, singleton_task
+from celery import Celery, _state, shared_task
+from coord_celery import SingletonConflict, limited_task, singleton_task
 
 from tests.coord_celery.queued import run_next
 
 GUARDS = {"singleton": singleton_task, "limited": functools.partial(limited_task, limit=2)}
+ADVICE = "inner has @app.task or @shared_task above .* remove the upper decorator"
 
 
 def token_of_run(self, account):
@@ -28,42 +30,36 @@ def result_in_worker(task):
     return result.result
 
 
-@pytest.mark.filterwarnings("ignore:Task name")
 @pytest.mark.parametrize("guard", GUARDS)
-@pytest.mark.parametrize("between", [lambda task: task, logged], ids=["directly", "with a decorator between"])
-@pytest.mark.parametrize(
-    "options", [{}, {"name": "outer"}, {"name": "inner"}, {"autoretry_for": (OSError,)}, {"pydantic": True}], ids=str
-)
-def test_stacked_task_has_its_lock_and_the_worker_logs_an_error(app, caplog, guard, between, options):
+@pytest.mark.parametrize("is_finalized", [False, True])
+@pytest.mark.parametrize("options", [None, {}, {"name": "outer"}, {"name": "inner"}, {"lazy": False}], ids=str)
+def test_app_task_directly_above_raises_at_the_declaration(app, guard, is_finalized, options):
+    if is_finalized:
+        app.finalize()
+    upper = app.task if options is None else app.task(**options)
+    with pytest.raises(TypeError, match=ADVICE):
+        upper(GUARDS[guard](app, name="inner", shared=False, bind=True)(token_of_run))
+
+
+def test_shared_task_directly_above_raises_when_an_app_without_init_app_binds_it(monkeypatch):
+    monkeypatch.setattr(_state, "_on_app_finalizers", set())
+    monkeypatch.setattr(_state, "_get_active_apps", set)
+    app = Celery(set_as_current=False)
+    shared_task(name="outer")(singleton_task(app, name="inner", shared=False, bind=True)(token_of_run))
+    with pytest.raises(TypeError, match=ADVICE):
+        app.finalize()
+
+
+@pytest.mark.parametrize("guard", GUARDS)
+@pytest.mark.parametrize("options", [{}, {"autoretry_for": (OSError,)}, {"pydantic": True}], ids=str)
+def test_app_task_above_a_wrapper_takes_the_lock(app, guard, options):
     inner = GUARDS[guard](app, name="inner", shared=False, bind=True)(token_of_run)
-    outer = app.task(shared=False, **options)(between(inner))
-    is_stacked = not hasattr(outer, "coord_options")  # Celery ignores a second task with the name of a registered one
-    for task in app.tasks.values():
-        callbacks.prepare(task, defers_ack=False)
-    errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-    assert ["inner" in text and "one decorator" in text for text in errors] == [True] * is_stacked
+    outer = app.task(name="outer", shared=False, **options)(logged(inner))
     assert isinstance(result_in_worker(outer), int)
 
 
-def test_stacked_task_times_out_at_a_rate(app):
+def test_app_task_above_a_wrapper_times_out_at_a_rate(app):
     inner = limited_task(app, name="inner", shared=False, bind=True, rate_limit="1/d", wait_timeout=0.01)(token_of_run)
-    outer = app.task(name="outer", shared=False)(inner)
+    outer = app.task(name="outer", shared=False)(logged(inner))
     assert result_in_worker(outer) is None
     assert isinstance(result_in_worker(outer), SingletonConflict)
-
-
-def test_other_direct_calls_take_no_lock(app):
-    other = singleton_task(app, name="other", shared=False, bind=True)(token_of_run)
-
-    @app.task(name="outer", shared=False)
-    @singleton_task(app, name="inner", shared=False, bind=True)
-    def stacked(self, account):
-        return [self.coord.token is not None, other(account) is not None]
-
-    @app.task(name="caller", shared=False)
-    def caller(account):
-        return stacked(account)
-
-    assert result_in_worker(stacked) == [True, False]
-    assert result_in_worker(caller) == [False, False]
-    assert stacked(7) == stacked.apply((7,)).get() == [False, False]

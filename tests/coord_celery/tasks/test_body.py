@@ -296,7 +296,7 @@ def test_thread_that_reads_coord_through_the_tasks_global_name_gets_an_error(app
     assert work.coord.token is None
 
 
-def test_direct_call_has_no_lock_in_any_thread(app):
+def test_direct_call_outside_of_a_worker_has_no_lock_in_any_thread(app):
     @singleton_task(app, bind=True, shared=False)
     def work(self):
         with ThreadPoolExecutor(1) as threads:
@@ -339,23 +339,6 @@ def test_calls_through_map_and_starmap_take_the_lock(app):
 
     assert run(app.tasks["celery.map"], work.s(), [1, 2]) == [[True, 1], [True, 2]]
     assert run(app.tasks["celery.starmap"], work.s(), [[1], [2]]) == [[True, 1], [True, 2]]
-
-
-def test_direct_call_in_a_worker_is_logged_once(app, caplog):
-    """It is a plain function call, which takes no lock."""
-
-    @singleton_task(app, bind=True, shared=False)
-    def called(self):
-        return self.coord.token
-
-    @app.task(shared=False)
-    def caller():
-        return called(), called.run()
-
-    assert run(caller) == [None, None]
-    assert [record.message for record in caplog.records if "directly" in record.message] == [
-        f"Task {caller.name} calls {called.name} directly, so that runs without its lock: publish it, or set coord_eager"
-    ]
 
 
 def test_stacking_two_task_decorators_raises_type_error(app):

@@ -90,6 +90,9 @@ def connect(callbacks: Callbacks) -> None:
         (signals.task_rejected, discarded),
     ):
         signal.connect(handler, weak=False, dispatch_uid=f"coord_celery.{signal.name}")
+    # The program's own handlers may call a task directly, so the process has to know its role before them.
+    with signals.worker_process_init.lock:
+        signals.worker_process_init.receivers.sort(key=lambda each: getattr(each[1], "__module__", None) != __name__)
 
 
 def connect_embedded_beat(handler: Callable[..., None]) -> None:

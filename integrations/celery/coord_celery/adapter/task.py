@@ -5,7 +5,7 @@ from functools import partial
 from types import CellType, FunctionType
 from typing import Any
 
-from celery import Task
+from celery import Celery, Task, _state
 from celery.app import base
 
 from coord_celery.adapter.wrapping import method_of_class
@@ -21,9 +21,43 @@ def is_decorated(kind: type) -> bool:
     return "_decorated" in vars(kind)
 
 
+def is_in_task_of_worker() -> bool:
+    """Return whether this thread handles a message, however many direct or eager calls have followed since."""
+    for task in _state._task_stack.stack:
+        if any(not (request.called_directly or request.is_eager) for request in task.request_stack.stack):
+            return True
+    return False
+
+
 def inherit_from_class_of_app(kind: type) -> None:
     """Add the app's own task class to the bases of a decorated class, before Celery binds it and reads the options of its bases."""
     kind.__bases__ = (*kind.__bases__, vars(kind)["app"].Task)
+
+
+def check_bodies(app: Celery, check: Callable[[object], None]) -> None:
+    """Make the app call `check` with the body of each task that it declares.  For a shared task, that is when it binds the task."""
+    if getattr(app._task_from_fun, "func", None) is not _task_from_function:
+        app._task_from_fun = partial(_task_from_function, app, check)
+        app.task = partial(_declare_task, app, vars(app).get("task"), check)
+
+
+def _task_from_function(app: Celery, check: Callable[[object], None], fun: Any, *more: Any, **options: Any) -> Any:
+    check(fun)
+    return method_of_class(app, "_task_from_fun")(fun, *more, **options)
+
+
+def _declare_task(app: Celery, patched: Any, check: Callable[[object], None], /, *args: Any, **options: Any) -> Any:
+    declare = patched or method_of_class(app, "task")
+    if args:
+        check(args[0])
+        return declare(*args, **options)
+    decorator = declare(**options)
+
+    def check_and_declare(function: Any) -> Any:
+        check(function)
+        return decorator(function)
+
+    return check_and_declare
 
 
 def wrap_on_replace(task: Task, on_replace: Callable[[Task, Callable[[Any], Any], Any], Any]) -> None:

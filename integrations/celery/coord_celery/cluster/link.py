@@ -47,6 +47,7 @@ NO_SESSION = "the worker has no session with coord; its log says why"
 
 #: How often a pool child reads the shared state while it waits, in seconds.
 _POLL_S = 0.02
+_CALL_STOPPED = "the direct call has lost its lock"
 _ENDED_STATES = ("LOST", "CLOSED")
 
 #: Set by `giving_up_after`.
@@ -190,7 +191,7 @@ class AppLink:
 
     @property
     def eager(self) -> bool:
-        """Whether eager and direct calls take locks.  Works without `coord_url`."""
+        """Whether eager and direct calls take locks outside of workers, too.  Works without `coord_url`."""
         app = self._app()
         return bool(app is not None and app.conf.get("coord_eager", False))
 
@@ -322,6 +323,8 @@ class PoolChildConnection:
         self._session = 0
         #: One for each run or step in this process that must be stopped if its lock is lost.  The slot has the strongest of them.
         self._loss_policies: list[LossPolicy] = []
+        #: The direct calls in all threads, which are stopped with an exception.  They count as `RAISE` until they are closed.
+        self._calls: set[Stoppable] = set()
         #: For each run with the loss policy `RETAKE`: the session that has its permits.
         self._permits: dict[object, int] = {}
         self._counting = RLock()
@@ -362,14 +365,37 @@ class PoolChildConnection:
     def watch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> Callable[..., None] | None:
         if not loss_policy:
             return None
+        if task.spares_caller:
+            self._calls.add(task)
+            self._write_loss_policy()
+            return partial(self._stop_call, task)
         self._loss_policies.append(loss_policy)
         self._write_loss_policy()
         return partial(self._stop_process, LossPolicy.ABORT if loss_policy is LossPolicy.RETAKE else loss_policy)
 
     def unwatch_lease(self, loss_policy: LossPolicy, task: Stoppable) -> None:
-        if loss_policy:
+        if not loss_policy:
+            return
+        if task.spares_caller:
+            task.close()
+            self._calls.discard(task)
+        else:
             self._loss_policies.remove(loss_policy)
-            self._write_loss_policy()
+        self._write_loss_policy()
+
+    def cause_to_stop(self) -> StopCause:
+        """Return why this process can no longer rely on its lease; NONE if it can."""
+        lease = self._shared_state.lease()
+        if self._slot is None or boottime_ns() < self._slot.stop_at_ns(lease):
+            return StopCause.NONE
+        return self._slot.cause_of_stop(lease)
+
+    def stop_calls(self, cause: StopCause) -> None:
+        """Stop the direct calls of all threads, unless the cause is NONE."""
+        if cause:
+            for call in self._calls.copy():
+                call.stop(cause, _CALL_STOPPED)
+        self._write_loss_policy()  # a call that has caught `LockLost` and goes on needs no more signals
 
     def set_permits_session(self, run: object, session_id: int) -> None:
         """Tell the main process which session has the permits of a run with the loss policy `RETAKE`.  0: the run has ended."""
@@ -389,6 +415,10 @@ class PoolChildConnection:
 
     def close(self) -> None:
         """Does nothing: the main process closes the attachment when this child has ended."""
+
+    def _stop_call(self, call: Stoppable, cause: StopCause = StopCause.LOCK_TAKEN) -> None:
+        call.stop(cause, _CALL_STOPPED)
+        os.kill(os.getpid(), SIGNALS[LossPolicy.RAISE])  # it ends a blocking call of the main thread
 
     def _stop_process(self, loss_policy: LossPolicy, cause: StopCause = StopCause.LOCK_TAKEN) -> None:
         if loss_policy is LossPolicy.ABORT:
@@ -444,5 +474,7 @@ class PoolChildConnection:
         return lease.end_ns / 1e9 if lease.session == session else None
 
     def _write_loss_policy(self) -> None:
-        if self._slot is not None:
-            self._slot.set_loss_policy(max(self._loss_policies, default=LossPolicy.NONE))
+        with self._counting:
+            policies = [LossPolicy.RAISE for call in self._calls.copy() if not call.is_closed]
+            if self._slot is not None:
+                self._slot.set_loss_policy(max((LossPolicy.NONE, *policies, *self._loss_policies)))

@@ -5,7 +5,7 @@
     coord_session_ttl    seconds (15): after a worker's main process has died, its locks are free within this time
     coord_lease_margin   seconds (2, at most a third of the TTL): pool processes that hold locks are killed this long before others
                          can get these locks
-    coord_eager          take locks in `apply()`, with `task_always_eager` and in direct calls too (False)
+    coord_eager          take locks in `apply()`, with `task_always_eager` and in direct calls outside of workers, too (False)
 
 `messages/signing.py` has the settings for signing keys, `brokers/redis/safe_fetching.py` has `coord_safe_redis`,
 `definition/call_key.py` has `coord_key_prefix`, and `definition/hashed_keys.py` has `coord_hash_keys`.  `brokers/redis/redelivery/`

@@ -1,38 +1,21 @@
-"""Finds `@app.task` above `@singleton_task` or `@limited_task`.
+"""Refuses `@app.task` or `@shared_task` directly above `@singleton_task` or `@limited_task`.
 
-Celery makes two tasks of that: a plain one, which is published, and the guarded one, which the plain one calls as its body.
+Celery would ignore the upper decorator with its options, or publish a plain task that is not checked for duplicates.
 """
 
-import inspect
-import logging
+from celery import Celery, Task
 
-from celery import Task
-
-logger = logging.getLogger("coord.celery")
+from coord_celery.adapter.task import check_bodies
 
 
-def name_of_guarded_body(task: Task) -> str | None:
-    """Return the name of the guarded task that is the body of this one, also behind `functools.wraps`; None if there is none."""
-    try:
-        body = inspect.unwrap(task.run, stop=_is_guarded)
-    except ValueError:  # the chain of `__wrapped__` has no end
-        return None
-    if not _is_guarded(body):
-        return None
-    return str(body.name)
+def refuse_second_decorator(app: Celery) -> None:
+    """Make the app raise `TypeError` for a task whose body is a guarded task.  A second call changes nothing."""
+    check_bodies(app, _check_body)
 
 
-def log_if_stacked(task: Task) -> None:
-    name = name_of_guarded_body(task)
-    if name is not None:
-        logger.error(
-            "Task %s has a second task decorator above @singleton_task or @limited_task, which registers it as %s.  So its calls"
-            " are not checked for duplicates, occupy a process while they wait, and fail if coord is down.  Use one decorator:"
-            " remove the upper one, and give its options to the lower one.  Queued calls still need the second name",
-            name,
-            task.name,
+def _check_body(body: object) -> None:
+    if isinstance(body, Task) and hasattr(body, "coord_options"):
+        raise TypeError(
+            f"{body.name} has @app.task or @shared_task above @singleton_task or @limited_task: remove the upper decorator, "
+            "and give its options to the lower one, as in @singleton_task(app, name=..., acks_late=True)"
         )
-
-
-def _is_guarded(body: object) -> bool:
-    return isinstance(body, Task) and hasattr(body, "coord_options")

@@ -1,4 +1,4 @@
-"""Stops a task that runs in a thread or a greenlet of the worker's main process, with an exception (ADR 136).
+"""Stops a task in a thread or a greenlet of the worker's main process (ADR 136), and a direct call (ADR 144), with an exception.
 
 Rule: the task's own thread raises the exception, and only in the task's own code (`adapter/frames.py`).  So a stop cannot race with
 the end of the run: one that comes too late has no effect.
@@ -51,20 +51,31 @@ class Stopped(BaseException):
 class Stoppable:
     """A run, or a step of a workflow, from its request for a lock to the release."""
 
-    def __init__(self, task: Task, task_id: str, key: str, loss_policy: LossPolicy, *, needs_session: bool = True) -> None:
+    def __init__(
+        self,
+        task: Task,
+        task_id: str,
+        key: str,
+        loss_policy: LossPolicy,
+        *,
+        needs_session: bool = True,
+        spares_caller: bool = False,
+    ) -> None:
         self.task = task
         self.task_id = task_id
         self.key = key
         self.loss_policy = loss_policy
         #: Whether it is stopped when the lease of the worker's session ends.
         self.needs_session = needs_session
+        #: Whether it is a direct call.  A pool process stops that with an exception, too.
+        self.spares_caller = spares_caller
         #: When it is stopped in any case, on the clock `boottime_ns`.  0: never.
         self.deadline_ns = 0
         #: Why it is stopped; NONE until then.
         self.cause = StopCause.NONE
         self._reason = ""
         self.was_raised = False
-        self._is_closed = False
+        self.is_closed = False
         self.greenlet: Any = None
 
     @contextmanager
@@ -81,7 +92,7 @@ class Stoppable:
     def stop(self, cause: StopCause, reason: str) -> None:
         """Have the exception raised as soon as possible.  Any thread may call it, and the first cause stays."""
         with _changing:
-            if self._is_closed or self.cause:
+            if self.is_closed or self.cause:
                 return
             self._reason = reason
             self.cause = cause
@@ -91,7 +102,7 @@ class Stoppable:
     def close(self) -> None:
         """Raise nothing from now on."""
         with _changing:
-            self._is_closed = True
+            self.is_closed = True
             if self in _stopping:
                 _stopping.remove(self)
                 _monitor()
@@ -115,6 +126,9 @@ class Stoppable:
         if self.loss_policy is not LossPolicy.RAISE:
             return Stopped(self.cause, self._reason)
         self.close()  # the task may catch `LockLost`, and go on
+        return self.lock_lost()
+
+    def lock_lost(self) -> LockLost:
         reason = "an operator has broken it" if self.cause is StopCause.LOCK_TAKEN else "the lease is about to end"
         return LockLost(self.key, reason=reason)
 
@@ -123,6 +137,13 @@ def close_entered() -> None:
     """Do not stop the task of this thread any more."""
     for stoppable in _entered.get():
         stoppable.close()
+
+
+def interrupt(frame: FrameType | None) -> None:
+    """In a signal handler: raise the exception in the task's own code, where that may be in a blocking call."""
+    for stoppable in _entered.get():
+        if stoppable.is_stopping and not _is_handling_stop() and is_in_body(frame, stoppable.task):
+            raise stoppable.take_exception()
 
 
 def raise_if_stopped(*, has_failed: bool) -> None:

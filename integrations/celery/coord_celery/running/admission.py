@@ -21,7 +21,7 @@ from coord_celery.adapter.request import Revoked
 from coord_celery.cluster.paths import WORKFLOW_TASK, is_spare, task_ids_of
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.config.project import Project
-from coord_celery.errors import CoordUnavailable, KeyArgumentError, SingletonConflict
+from coord_celery.errors import CoordUnavailable, KeyArgumentError, LockLost, SingletonConflict
 from coord_celery.messages.copies import is_delivered_again, is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
 from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
@@ -96,9 +96,11 @@ _BACKLOGS_MAX = 1_000
 
 def short_waits(run: Run) -> AbstractContextManager[None]:
     """Return a context in which a message that has not started does not keep its process for long in an outage."""
+    link = run.task.app.coord_link
+    if direct_calls.holds_up_worker(run):
+        return link.giving_up_after()
     if run.is_inline or run.has_started:
         return nullcontext()
-    link = run.task.app.coord_link
     if run.options.rules.fails_in_outage or _has_strict_order(run):  # giving up would cost its run, or its place
         return link.giving_up_after(link.settings.cluster.timeout_ms / 1000)
     return link.giving_up_after()
@@ -122,6 +124,8 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
         reason = f"the task cannot wait in the cluster: {run.shown_text(error)}"
         return requeue(run.options, SingletonConflict(run.key, reason=reason))
     except OUTAGE_ERRORS as error:
+        if run.spares_caller and isinstance(error, LockLost):
+            raise  # its caller has lost a lock
         unchecked.on_outage(run)
         return requeue(run.options, CoordUnavailable(run.key, reason=run.shown_text(errors.failure_reason(error))))
     finally:

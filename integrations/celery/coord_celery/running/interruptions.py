@@ -1,7 +1,7 @@
 """Prepares a run for being cut short.
 
-In the pools without processes, its body can be stopped with an exception (`pool/stoppable.py`).  A pool process records how far the
-run has got, so that only an unfinished one is repeated.
+In the pools without processes, its body can be stopped with an exception (`pool/stoppable.py`).  So can that of a direct call, in
+any pool.  A pool process records how far the run has got, so that only an unfinished one is repeated.
 
 A pool process also marks the programs of a run, and kills them if an exception cuts the run short (`pool/programs.py`).
 A process has one environment, so only its outermost run has a mark.  The programs of a task that this run calls count as its own.
@@ -24,7 +24,7 @@ from coord_celery.cluster.link import PoolChildConnection, ProcessConnection
 from coord_celery.errors import LockLost
 from coord_celery.pool import programs
 from coord_celery.pool.shared_state import Progress, Slot
-from coord_celery.pool.stoppable import Stopped, close_entered, raise_if_stopped
+from coord_celery.pool.stoppable import Stoppable, Stopped, close_entered, raise_if_stopped
 from coord_celery.running.run_state import Guarded, Run
 
 #: The exceptions that cut a run short.  A hard time limit, a revoke and a cold shutdown send SIGTERM, which raises `SystemExit`.
@@ -72,7 +72,10 @@ def _set_mark(connection: ProcessConnection | None) -> Slot | None:
 def call_body(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:
     """Call the body, or a `__call__` around it, and record whether it was interrupted."""
     try:
-        result = _call_stoppable(run, body, task)
+        if run.spares_caller and run.stoppable is not None:
+            result = _call_for_caller(run, run.stoppable, body, task)
+        else:
+            result = _call_stoppable(run, body, task)
     except BaseException as error:
         run.was_stopped = isinstance(error, Stopped)
         if _matches(error, _INTERRUPTIONS):
@@ -82,6 +85,23 @@ def call_body(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:
         raise
     run.was_interrupted = False  # the task's class may have caught the exception of an inner call
     return result
+
+
+def _call_for_caller(run: Run, stoppable: Stoppable, body: Callable[[Guarded], Any], task: Guarded) -> Any:
+    """Call the body of a direct call.  Raises `LockLost` if it was stopped, or has lost a lock before the stop could reach it."""
+    try:
+        result = _call_stoppable(run, body, task)
+    except Stopped:
+        if stoppable.is_closed or not stoppable.was_raised:
+            raise  # it stops a guarded caller
+    else:
+        is_watched = bool(run.loss_policy) and not stoppable.was_raised
+        if not is_watched or all(part.grant.is_held_locally() for part in run.held):
+            return result
+    stoppable.was_raised = True
+    run.unwatch_lease()
+    stoppable.close()
+    raise stoppable.lock_lost()
 
 
 def _call_stoppable(run: Run, body: Callable[[Guarded], Any], task: Guarded) -> Any:

@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, ClassVar, Protocol, Self
 
+from celery.app.task import Context
+
 from coord_celery.cluster.link import AppLink, ProcessConnection, ProducerConnection
-from coord_celery.cluster.paths import KEY_BYTES_MAX, is_lock_of, parked_id
+from coord_celery.cluster.paths import DIRECT_PREFIX, KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.definition.call_key import Keyed, KeyInternals, PassedOn, arguments_for_key, as_received, key_of_call
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.needs import Demand, Use, demand_of
@@ -26,6 +28,7 @@ from coord_celery.messages.headers import (
     Reservation,
     Ticket,
     message_id_of,
+    random_id,
     repeats_of,
 )
 from coord_celery.messages.stamps import WorkflowExecution, stamp_in
@@ -57,6 +60,8 @@ class ClassTraits(Protocol):
     def starts_before_call(self) -> bool: ...
     @property
     def has_inner_call(self) -> bool: ...
+    @property
+    def has_other_call(self) -> bool: ...
     @property
     def inner_call_is_of_app(self) -> bool: ...
 
@@ -113,6 +118,14 @@ class Run:
     call: Call
     #: Celery's request of this run.
     request: Any = field(init=False)
+    #: The label of its grants.  It is the task's id, unless no other call may wait for this one's result.
+    label: str = field(init=False)
+    #: Whether it is an inline call whose wait has a bound, and whose caller gets `LockLost` at a loss (`direct_calls.py`).
+    spares_caller: bool = False
+    #: Whether `map`, `starmap` or `chunks` has called it.
+    is_item_of_map: bool = False
+    #: Whether its thread is in the task's body or in a hook.
+    is_in_own_code: bool = False
     key: str = ""
     demand: Demand = _UNKNOWN
     #: The ticket of a debounced or replaceable call, until it starts or ends, or a resent message takes it over.
@@ -172,6 +185,7 @@ class Run:
 
     def __post_init__(self) -> None:
         self.task_id = str(self.task_id)
+        self.label = self.task_id
         self.request = self.task.request  # cached, because `task.request` is a lookup each time
 
     @classmethod
@@ -192,6 +206,17 @@ class Run:
         if may_have_unnoticed_copy or can_have_copies(task):
             run.id_of_copies = message_id_of(run.request)
         return run
+
+    @classmethod
+    def of_direct_call(cls, task: Guarded) -> Self:
+        run = cls(task, DIRECT_PREFIX + random_id(), call=((), {}))
+        if not run.request.called_directly:  # the task calls itself
+            run.request = Context()
+        return run
+
+    def is_run_of(self, request: Any) -> bool:
+        """Whether the run belongs to this request of its task.  A direct call has none of its own."""
+        return bool(self.request.called_directly) or self.task_id == str(request.id)
 
     def identify(self) -> None:
         """Calculate the key and the needs, once.  Raises what the task's functions raise."""
@@ -488,6 +513,8 @@ class Run:
 
     def _loss_policy_for(self, needs: Sequence[Need], jobs: Jobs) -> LossPolicy:
         """By default, a run goes on if each of its needs leaves room for other runs.  The lock of its message is no need."""
+        if self.spares_caller and self.options.on_lost != "ignore":
+            return LossPolicy.RAISE
         if self.options.on_lost is not None:
             return _LOSS_POLICIES[self.options.on_lost]
         held = [need for need in needs if need.kind != RATE]
@@ -500,7 +527,17 @@ class Run:
     def _set_loss_policy(self, loss_policy: LossPolicy, jobs: Jobs) -> None:
         assert self.connection is not None
         self.loss_policy = loss_policy
-        self.stoppable = Stoppable(self.task, self.task_id, self.key, loss_policy, needs_session=loss_policy.stops_at_lease_end)
+        policy_of_body = loss_policy
+        if self.spares_caller and self.options.on_lost in (None, "abort"):  # only the caller may catch `LockLost`
+            policy_of_body = LossPolicy.ABORT
+        self.stoppable = Stoppable(
+            self.task,
+            self.task_id,
+            self.key,
+            policy_of_body,
+            needs_session=loss_policy.stops_at_lease_end,
+            spares_caller=self.spares_caller,
+        )
         self._enforce = self.connection.watch_lease(loss_policy, self.stoppable)
         self.listen_for_breaks(jobs.session)
 

@@ -13,32 +13,30 @@ Usually `before_start` starts the run.  It is deferred, together with the task's
 - `key`, `limit` or `rate_limit` needs the context that a later `__call__` enters, such as Flask's app context.  Then the body
   starts the run, inside of this context.
 
-Direct calls, `sync_user(7)` instead of `sync_user.delay(7)`, are plain function calls, as in Celery.  They take the lock only with
-the setting `coord_eager`, and for `sync_user.map(...)`, `starmap` and `chunks`: these are published, and then one task calls the
-other for each item.  The same goes for a task below `@app.task` (`definition/stacked.py`).
+A direct call, `sync_user(7)` instead of `sync_user.delay(7)`, and `apply()` have a run of their own in a worker, or with the
+setting `coord_eager` (`direct_calls.py`).  Otherwise they are plain calls, as in Celery.  If a task calls itself, Celery still
+shows the request of its message.  So the run records whether it is in the task's own code: a call from there is a new one.
 """
 
 import contextlib
 import logging
-import random
 import signal
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
-from celery import Task, states
+from celery import Task, current_task, states
 from celery.exceptions import ImproperlyConfigured, Reject, Retry
 
 from coord_celery.adapter.request import DELIVERY
 from coord_celery.adapter.tracer import Tracer, attach, drop_traceback_of_ignore
-from coord_celery.cluster.link import Role
-from coord_celery.config.setting_names import with_real_names
+from coord_celery.cluster.link import AppLink, PoolChildConnection, Role
 from coord_celery.definition.call_key import PassedOn, key_of_call
-from coord_celery.definition.stacked import name_of_guarded_body
 from coord_celery.errors import LockLost
 from coord_celery.messages.headers import OBSERVED
 from coord_celery.pool.shared_state import LossPolicy, Progress
-from coord_celery.pool.stoppable import Stopped
+from coord_celery.pool.stoppable import Stopped, interrupt
 from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.pool.watchdog import LOST_SIGNAL
 from coord_celery.running import admission, direct_calls, ending, finish, interruptions, unchecked
@@ -56,11 +54,11 @@ _traced: list[str] = []
 #: The runs, in all threads, that acquire their lock only when the task's body is called.
 _runs_awaiting_body: set[Run] = set()
 
+#: The runs, in all threads, that have started and not ended.
+_started_runs: set[Run] = set()
+
 #: Names of tasks for which an error was logged because they ended without requesting their lock.
 _warned_unguarded: set[str] = set()
-
-#: Names of tasks whose direct calls were logged.
-_warned_direct_calls: set[str] = set()
 
 
 class _NotStarted(BaseException):
@@ -151,8 +149,8 @@ def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object])
         hook()
         return
 
-    run = _new_run(task, request.id)
-    run.before_start = hook
+    run = _push(Run.of_request(task, request.id))
+    run.before_start = partial(_call_own_code, run, hook)
     run.call = request.args, request.kwargs
     if task.coord_internals.traits.starts_before_call and not _needs_context(run):
         _start_run(run)
@@ -171,14 +169,15 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
         return _start_in_context(run, kwargs, inner)
     if run is None and _is_called_by_own_strategy(task):
         raise _unsupported_worker(task, "its own Strategy calls it without Celery's tracer")
-    if task.request.called_directly:
-        return _call_directly(task, args, kwargs, inner, is_body=is_body)
-    if not _needs_admission(task):
-        return inner(task)
 
-    run = _current_with_id(task, task.request.id)
-    if run is None:
-        run = _new_run(task, task.request.id)
+    run = current(task)
+    is_new_call = task.request.called_directly if run is None else run.is_in_own_code
+    if is_new_call:
+        return _call_directly(task, args, kwargs, inner, is_body=is_body)
+    if run is None or not run.is_run_of(task.request):
+        if not _needs_admission(task):
+            return inner(task)
+        run = _push(Run.of_request(task, task.request.id))
     return _call_guarded(run, args, kwargs, inner, is_body=is_body)
 
 
@@ -194,14 +193,15 @@ def calls_hooks(task: Guarded) -> bool:
 def on_outcome_stored(task: Guarded) -> None:
     """Celery is about to call a hook that follows the body."""
     if (run := _current_with_id(task, task.request.id)) is not None:
+        run.is_in_own_code = True
         interruptions.record_progress(run, Progress.HAS_RESULT)
 
 
 def on_successor_sent(task: Guarded, task_id: object) -> None:
     """The retry or the replacement of the task with this id is published."""
-    run = own_run(task)
-    if run is not None and run.task_id == str(task_id):
-        interruptions.record_progress(run, Progress.HAS_SUCCESSOR)
+    for run in (*_runs.stack, own_run(task)):
+        if run is not None and run.task_id == str(task_id):
+            interruptions.record_progress(run, Progress.HAS_SUCCESSOR)
 
 
 def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
@@ -210,11 +210,11 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
     if run is None:
         if not _needs_admission(task):
             return
-        run = _new_run(task, task_id)
+        run = _push(Run.of_request(task, task_id))
     if run.depth:
         return  # an eager task has replaced itself
     if run.is_inline:
-        _end_run(run, state, result)
+        _end_inline(run, state, result)
         return
 
     if state == states.SUCCESS and run.phase is Phase.NEW:
@@ -230,14 +230,15 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
 # --- The phases of a run ----------------------------------------------------------------------------------------------------------
 
 
-def _new_run(task: Guarded, task_id: str) -> Run:
-    """Create the run of the task's current request, and make it the innermost run of this thread."""
-    run = Run.of_request(task, task_id)
+def _push(run: Run) -> Run:
+    """Make a new run the innermost one of this thread."""
+    if run.is_inline:
+        direct_calls.choose_rules(run)
     if _runs.late_ends is not None and not _runs.stack:
         _runs.late_ends.callback(_release_if_interrupted, run)
     _runs.push(run)
-    if run.options.on_lost == "raise" and task.app.coord_link.role is Role.POOL_PROCESS:
-        _install_lost_handler()
+    if run.options.on_lost == "raise" or run.spares_caller:
+        install_lost_handler(run.task.app.coord_link)
     return run
 
 
@@ -245,18 +246,18 @@ def _call_directly(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guard
     """Like `call`, for a task that is called as a function."""
     if is_body and _is_awaited_in_other_thread(task):
         raise errors.InvalidRequest(f"{task.name} cannot take its lock: its __call__ calls a wrapper of the body in another thread")
-    if is_body and current(task) is not None:
+    if not direct_calls.takes_locks(task):
         return inner(task)
-    if not _takes_lock_directly(task):
+    if is_body and _is_body_of_run_in_other_thread(task, args, kwargs):
         return inner(task)
     if _holds_lock_of_call(task, args, kwargs):
         return inner(task)  # the task calls itself, and would wait for its own lock
 
-    run = _new_run(task, f"direct-{random.getrandbits(64):016x}")
+    run = _push(Run.of_direct_call(task))
     try:
         return _call_guarded(run, args, kwargs, inner, is_body=is_body)
     finally:
-        _end_run(run, state=None)  # a direct call gets no `task_postrun`
+        _end_inline(run, state=None)  # a direct call gets no `task_postrun`
 
 
 def _is_awaited_in_other_thread(task: Guarded) -> bool:
@@ -268,12 +269,27 @@ def _is_awaited_in_other_thread(task: Guarded) -> bool:
     return any(run.task.name == task.name for run in list(_runs_awaiting_body))
 
 
+def _is_body_of_run_in_other_thread(task: Guarded, args: Any, kwargs: Any) -> bool:
+    """Whether the `__call__` of the task's class has handed this call to this thread, under the lock of its run."""
+    if current_task or not task.coord_internals.traits.has_other_call:
+        return False
+    for run in list(_started_runs):
+        if run.task.name != task.name or run.is_in_own_code or run.has_returned:
+            continue
+        try:
+            if run.key == key_of_call(task, PassedOn(args), kwargs):
+                return True
+        except Exception:  # noqa: BLE001 - that `__call__` has changed the arguments, or entered a context in its own thread
+            return True
+    return False
+
+
 def _holds_lock_of_call(task: Guarded, args: Any, kwargs: Any) -> bool:
     """Whether the task's present run holds all that a call with these arguments needs."""
     run = own_run(task)
     if run is None or run.lock not in run.held:
         return False
-    if any(limit.key for limit in task.coord_options.limits):
+    if run.demand.has_rate or any(limit.key for limit in task.coord_options.limits):
         return False
     return run.key == key_of_call(task, PassedOn(args), kwargs)
 
@@ -288,9 +304,11 @@ def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], A
             if not is_body and _needs_context(run):
                 return _enter_context(run, inner)
             _start_run_and_update_kwargs(run, kwargs)
-        if run.outcome.action is Action.RUN:
-            return interruptions.call_body(run, inner, run.task)
-        return run.outcome.get()
+        if run.outcome.action is not Action.RUN:
+            return run.outcome.get()
+        if is_body:
+            return _call_own_code(run, interruptions.call_body, run, inner, run.task)
+        return interruptions.call_body(run, inner, run.task)
     except Retry, Reject, Stopped:
         is_last_attempt = False
         raise
@@ -299,6 +317,15 @@ def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], A
         if run.depth == 0 and is_last_attempt:
             unchecked.after_body(run)
             ending.after_body(run)
+
+
+def _call_own_code(run: Run, function: Callable[..., Any], *args: Any) -> Any:
+    """Call the task's body or its `before_start`."""
+    run.is_in_own_code = True
+    try:
+        return function(*args)
+    finally:
+        run.is_in_own_code = False
 
 
 def _needs_context(run: Run) -> bool:
@@ -337,7 +364,7 @@ def _start_in_context(run: Run, kwargs: dict[str, Any], body: Callable[[Guarded]
     if run.outcome.action is not Action.RUN:
         raise _NotStarted
     _runs_awaiting_body.discard(run)
-    return interruptions.call_body(run, body, self_of_run(run.task, run))
+    return _call_own_code(run, interruptions.call_body, run, body, self_of_run(run.task, run))
 
 
 @contextlib.contextmanager
@@ -377,6 +404,8 @@ def _start_run(run: Run) -> None:
                 run.outcome = fail(error)
             else:
                 finish.carry_out(run, fail(error))
+    if run.has_started:
+        _started_runs.add(run)
     # For an outcome that has neither a result nor an error, `Outcome.get` raises `Ignore`.
     has_result = run.outcome.action in (Action.RUN, Action.RETURN)
     _runs.is_ignored = not has_result and run.outcome.error is None
@@ -384,10 +413,19 @@ def _start_run(run: Run) -> None:
 
 def _end_run(run: Run, state: str | None, result: Any = None) -> None:
     _runs.stack.remove(run)
+    _started_runs.discard(run)
     if run.request.get(OBSERVED):
         _runs.details = run.details()
     with admission.short_waits(run):
         finish.end(run, state, result)
+
+
+def _end_inline(run: Run, state: str | None, result: Any = None) -> None:
+    try:
+        _end_run(run, state, result)
+    except BaseException:
+        _release_if_interrupted(run)
+        raise
 
 
 def _end_run_after_tracer(run: Run, error: Exception) -> None:
@@ -397,42 +435,22 @@ def _end_run_after_tracer(run: Run, error: Exception) -> None:
 
 
 def _release_if_interrupted(run: Run) -> None:
-    """Release what a run still holds after the tracer.  A soft time limit can strike anywhere in `end`, but only once."""
+    """Release what a run still holds after its end.  A soft time limit can strike anywhere in `end`, but only once."""
     if run in _runs.stack:
         _runs.stack.remove(run)
+    _started_runs.discard(run)
     interruptions.kill_programs(run)  # does nothing after a normal end, which has removed the mark
     finish.release_locks(run, wait=False)
 
 
 def _needs_admission(task: Guarded) -> bool:
-    """Whether the task's current request is a message, or an eager call with `coord_eager`.  A direct call is neither."""
+    """Whether the task's current request is a message, or an eager call that takes locks.  A direct call is neither."""
     request = task.request
     if request.called_directly:
         return False
     if request.is_eager:
-        return task.app.coord_link.eager
+        return direct_calls.takes_locks(task)
     return True
-
-
-def _takes_lock_directly(task: Guarded) -> bool:
-    """Whether a direct call of `task` in this thread takes the lock.  Logs a call without it in a worker, once for each task."""
-    if task.app.coord_link.eager:
-        return True
-    caller = task.app.current_worker_task
-    if caller is None or caller.request.is_eager:
-        return False
-    if current(task) is None and name_of_guarded_body(caller) == task.name:
-        return True
-    if caller.name == task.name:
-        return False
-    if caller.name in direct_calls.MAP_TASKS:
-        return True
-
-    if task.name not in _warned_direct_calls:
-        _warned_direct_calls.add(task.name)
-        advice = with_real_names("publish it, or set coord_eager", task.app.conf)
-        logger.warning("Task %s calls %s directly, so that runs without its lock: %s", caller.name, task.name, advice)
-    return False
 
 
 def _check_pool(task: Guarded, task_id: str | None) -> None:
@@ -472,19 +490,28 @@ def _warn_unguarded(task: Guarded) -> None:
         logger.error("Task %s[%s] has ended, but never took its lock: %s", task.name, task.request.id, advice)
 
 
-def _install_lost_handler() -> None:
-    """Pool process: install the signal handler for on_lost="raise", unless there is another handler."""
-    if signal.getsignal(LOST_SIGNAL) not in (signal.SIG_DFL, None):
+def install_lost_handler(link: AppLink) -> None:
+    """Pool process: install the handler of the signal for a lost lock, unless there is another handler."""
+    if link.role is not Role.POOL_PROCESS or signal.getsignal(LOST_SIGNAL) not in (signal.SIG_DFL, None):
         return
     with contextlib.suppress(ValueError):  # only the main thread can do it
-        signal.signal(LOST_SIGNAL, _raise_lost)
+        signal.signal(LOST_SIGNAL, partial(_raise_lost, link))
 
 
-def _raise_lost(signum: int, frame: Any) -> None:
-    """Signal handler: raise `LockLost` in the task that is about to lose its lock."""
+def _raise_lost(link: AppLink, signum: int, frame: Any) -> None:
+    """Signal handler: stop the direct calls that are about to lose their locks, and raise `LockLost` for on_lost="raise"."""
+    connection = link.open_connection
+    if not isinstance(connection, PoolChildConnection):
+        return
+    cause = connection.cause_to_stop()
+    connection.stop_calls(cause)
+
     for run in reversed(_runs.stack):
-        if run.loss_policy is LossPolicy.RAISE:
+        if run.loss_policy is not LossPolicy.RAISE or run.spares_caller:
+            continue
+        if run.stop_reason or cause:
             run.unwatch_lease()
             if any(grant.broken() is not None for grant in run.grants):
                 raise LockLost(run.key, reason="an operator has broken it")
             raise LockLost(run.key, reason="the lease is about to end")
+    interrupt(frame)

@@ -15,6 +15,7 @@ from coord_celery.definition.declaration import check_names, reject_unknown
 from coord_celery.definition.limit import Limit, register_limits
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
+from coord_celery.definition.stacked import refuse_second_decorator
 from coord_celery.tasks.task import LimitedTask, SingletonTask
 from coord_core.client.arguments import Seconds
 
@@ -138,6 +139,8 @@ def _make_decorator(
     """Return the decorator: `app.task` with a base class that combines ours and the user's."""
     base = _with_guard(guard, celery_task_options.pop("base", None))
     (options,) = declared.values()
+    if app is not None:
+        refuse_second_decorator(app)
     reject_unknown(celery_task_options, base, type(options))
 
     def declare(function: Callable[..., Any]) -> Any:

@@ -153,6 +153,11 @@ class TaskClass:
         return bool(self._inner_calls())
 
     @property
+    def has_other_call(self) -> bool:
+        """Whether any class has a `__call__` that comes before or after the guard's."""
+        return type(self.task).__call__ is not self.guard.__call__ or self.has_inner_call
+
+    @property
     def inner_call_is_of_app(self) -> bool:
         return all(issubclass(self.task.app.Task, task_class) for task_class in self._inner_calls())
 

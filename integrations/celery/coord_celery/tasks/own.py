@@ -3,13 +3,14 @@
 from typing import Any
 
 from coord_celery.definition.options import SingletonOptions
+from coord_celery.messages.headers import random_id
 from coord_celery.tasks.internals import SingletonInternals
 from coord_celery.tasks.task import SingletonTask
 
 
 class _OwnInternals(SingletonInternals):
     def key_of_run(self, args: Any, kwargs: Any) -> str:
-        return str(self._task.request.id)
+        return str(self._task.request.id or random_id())  # a direct call has no id
 
 
 class OwnTask(SingletonTask):

@@ -75,8 +75,8 @@ class Coord:
     def token(self) -> int | None:
         """The fencing token: later runs with this key have greater ones.
 
-        That also holds for all tasks and programs that share a lock of its `limits`.  None if the run has no lock: in eager and
-        direct calls, with `scope="queued"` and with `until="start"`.
+        That also holds for all tasks and programs that share a lock of its `limits`.  None if the run has no lock: outside of
+        a worker, with `scope="queued"` and with `until="start"`.
         """
         if self._run is None:
             return None
@@ -132,6 +132,13 @@ class Body:
     def converter(self) -> Callable[[Any, Any], Arguments] | None:
         return converter_of(self._function)
 
+    def _is_called_by_override(self, task: GuardedTask) -> bool:
+        """Whether the body of a subclass calls this one, as in `super().run()`.  That is no new call of the task."""
+        run = own_run(task)
+        if run is None or not run.is_in_own_code:
+            return False
+        return inspect.getattr_static(type(task), "run") is not self
+
     def __get__(self, task: GuardedTask | None, task_class: type | None = None) -> Callable[..., Any]:
         body: Callable[..., Any] = self._function.__get__(task, task_class)
         if task is None:
@@ -144,6 +151,8 @@ class Body:
                 own_self = self_of_run(task, own_run(task))
                 return self._function.__get__(own_self, task_class)(*args, **kwargs)
 
+            if self._is_called_by_override(task):
+                return call_body(task)
             return runner.call(task, args, kwargs, call_body, is_body=True)
 
         async def run_async(*args: Any, **kwargs: Any) -> Any:

@@ -19,11 +19,11 @@ from celery.result import allow_join_result
 from celery.utils.functional import maybe_list
 
 from coord_celery.adapter.app import has_task
-from coord_celery.cluster.paths import WORKFLOW_TASK
-from coord_celery.errors import CoordUnavailable
+from coord_celery.cluster.paths import DIRECT_PREFIX, WORKFLOW_TASK
+from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages.headers import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, random_id
 from coord_celery.messages.stamps import WorkflowExecution, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
-from coord_celery.running import finish
+from coord_celery.running import direct_calls, finish
 from coord_celery.running.admission import OUTAGE_ERRORS
 from coord_celery.running.decide import Action, Outcome, requeue
 from coord_celery.running.results import has_followers
@@ -245,12 +245,16 @@ def _leave_execution(app: Celery, taken: list[Holding], *, is_published: bool) -
 
 
 def _run_eagerly(task: OwnTask, canvas: Signature, path: str, on_conflict: str) -> Any:
-    """Run the canvas in this thread.  Like a singleton task, it takes the lock only with the setting `coord_eager`."""
+    """Run the canvas in this thread.  Like a singleton task, it takes the lock in a worker, or with the setting `coord_eager`."""
+    link = task.app.coord_link
     with contextlib.ExitStack() as stack:
-        if task.app.coord_link.eager:
-            lock = task.app.coord_link.client().lock(path, label=str(task.request.id))
-            if lock.acquire(None if on_conflict == "wait" else 0) is None:
-                return None
+        if direct_calls.takes_locks(task):
+            lock = link.client().lock(path, label=DIRECT_PREFIX + str(task.request.id or random_id()))
+            if on_conflict != "wait":
+                if lock.acquire(0) is None:
+                    return None
+            elif lock.acquire(None if link.eager else direct_calls.WAIT_S) is None:
+                raise SingletonConflict(path, reason=f"its turn did not come within {direct_calls.WAIT_S:g} s")
             stack.callback(lock.release)
         stack.enter_context(allow_join_result())
         return canvas.apply().get()
