@@ -120,6 +120,8 @@ class _ScenarioBuilder:
             options["wait_timeout"] = 0.4
         if self.setup.disaster == "outage":
             options["on_unavailable"] = self.rng.choice(("raise", "send")), self.pick(retry=3, fail=1)
+        if options.get("scope") == "running" and options.get("on_unavailable") == ("raise", "retry"):
+            del options["on_unavailable"]
         return options
 
     def _singleton_options(self) -> dict[str, Any]:
@@ -137,6 +139,12 @@ class _ScenarioBuilder:
             options["until"] = "start"
         if scope != "queued" and self.chance(0.5 if "until" in options else 0.08):
             options["cooldown"] = 0.2
+
+        # The plugin refuses these options where they have no effect.
+        if scope == "queued":
+            del options["on_conflict"]
+        if "until" in options or options.get("on_duplicate") == "replace":
+            options.pop("rerun_if_dirty", None)
         return options
 
     def new_call(self, **given: Any) -> int:

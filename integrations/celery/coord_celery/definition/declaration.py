@@ -1,6 +1,6 @@
 """Checks how a guarded task is declared, and reads the options that its class has as attributes.
 
-Rule: an unknown option raises an error.  Otherwise a task would run without the lock that its code asks for.
+Rule: an option that nothing would read raises an error.  Otherwise a task would run without the lock that its code asks for.
 """
 
 import difflib
@@ -12,8 +12,16 @@ from typing import Any
 
 from celery import Task
 
+from coord_celery.adapter.task import is_decorated
 from coord_celery.definition.limit import Limit, register_limits
-from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions, check_key_names, names_in_key
+from coord_celery.definition.options import (
+    GuardOptions,
+    LimitedOptions,
+    SingletonOptions,
+    check_constant_key,
+    check_key_names,
+    names_in_key,
+)
 from coord_celery.definition.parameters import Parameters
 
 #: The class attributes that hold a task's options, with the type of each.
@@ -21,6 +29,9 @@ _OPTIONS: dict[str, type[GuardOptions]] = {"singleton": SingletonOptions, "limit
 
 #: Used instead of `hasattr`, which would bind the class to an app.
 _TASK_ATTRIBUTES = frozenset(dir(Task))
+
+#: The attributes of a task class that set an option of ours.  Celery's tasks have a `rate_limit` of their own.
+OPTION_ATTRIBUTES = frozenset({*SingletonOptions.__dataclass_fields__, *LimitedOptions.__dataclass_fields__} - _TASK_ATTRIBUTES)
 
 #: Options of `app.task` and `autoretry` that are not attributes of the task class.
 _CELERY_DECORATOR_OPTIONS = frozenset(
@@ -37,6 +48,9 @@ _FOREIGN_OPTIONS = ("raise_on_duplicate", "lock_expiry", "once", "heimdall")
 
 #: The options that mean the same in `@singleton_task` and in `@limited_task`.
 _COUNTERPARTS = {"on_full": "on_conflict", "on_conflict": "on_full"}
+
+#: One of these takes the place of the other.
+_KEY_OPTIONS = frozenset({"key", "unique_on"})
 
 #: Options with such common names that a mixin of a task class may use them for something else.
 _COMMON_NAMES = ("debounce", "max_wait", "limits")
@@ -59,7 +73,9 @@ def complete(task_class: type, parameters: Callable[[], Parameters] | None) -> N
         raise TypeError(f"{task_class.__name__} is a singleton task and a limited task: it can only be one of them")
 
     name = names[0]
-    options = _declared_options(task_class, name, _OPTIONS[name])
+    options, changes = _options_and_changes(task_class, name, _OPTIONS[name])
+    if changes:
+        options = replace(options, **changes)
     setattr(task_class, name, options)
     if parameters is not None:
         check_names(options, parameters)
@@ -69,7 +85,6 @@ def complete(task_class: type, parameters: Callable[[], Parameters] | None) -> N
         _warn_of_repeats(task_class, options)
     if parameters is not None:
         _warn_of_rate_limit(task_class, options)
-        _warn_of_constant_key(task_class, options.key, parameters)
 
 
 def _has_options(task_class: type, name: str) -> bool:
@@ -77,15 +92,39 @@ def _has_options(task_class: type, name: str) -> bool:
 
 
 def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> None:
-    """Raise `ValueError` if the key names an argument that neither the body nor one of its wrappers has."""
+    """Raise `ValueError` if the key names an argument that neither the body nor one of its wrappers has, or lacks its braces."""
+    if isinstance(options.key, str) and "{" not in options.key:
+        check_constant_key(options.key, parameters().accepted([options.key]))
     if names := names_in_key(options):
         check_key_names(options, parameters().accepted(names))
 
 
 def check_plain(task: Task) -> None:
-    """Raise `TypeError` if a plain Celery task has `limits`.  Celery accepts any option, and would run the task without them."""
+    """Raise `TypeError` if a plain Celery task has our options.  Celery accepts any option, and would run it without a lock."""
+    for name, options_class in _OPTIONS.items():
+        if isinstance(getattr(task, name, None), options_class):
+            raise TypeError(
+                f"the task {task.name} has {options_class.__name__}, which @app.task ignores: add base={name.title()}Task"
+            )
     if _has_limit(getattr(task, "limits", None)):
         raise TypeError(f"the task {task.name} has limits, which @app.task ignores: declare it with @limited_task(app, limits=...)")
+
+
+def check_base(base: type, name: str, options: GuardOptions) -> None:
+    """Raise `ValueError` if the `base` of a decorator has an option that the decorator's default would replace."""
+    options_class = type(options)
+    inherited, changes = _options_and_changes(base, name, options_class)
+    of_guard = next(vars(owner)[name] for owner in reversed(base.__mro__) if isinstance(vars(owner).get(name), options_class))
+    given = {field for field in options_class.__dataclass_fields__ if getattr(options, field) != getattr(options_class, field)}
+    if given & _KEY_OPTIONS:
+        given |= _KEY_OPTIONS
+    for field in options_class.__dataclass_fields__:
+        defaults = getattr(of_guard, field), getattr(options_class, field)
+        if field not in given and changes.get(field, getattr(inherited, field)) not in defaults:
+            raise ValueError(
+                f"the option {field} of {base.__name__} has no effect, because @{name}_task sets all options: give it to the"
+                f" decorator, or write @app.task(base={base.__name__}, ...)"
+            )
 
 
 def _has_limit(value: Any) -> bool:
@@ -107,15 +146,6 @@ def _check_with_app(task_class: Any, options: GuardOptions) -> None:
         raise ValueError(
             f"the task {task_class.name} cannot have debounce and expires: one old call would revoke all of its window"
         )
-
-
-def _warn_of_constant_key(task_class: Any, key: object, parameters: Callable[[], Parameters]) -> None:
-    """Warn if the key is the name of an argument, without braces."""
-    if not isinstance(key, str) or not key.isidentifier():
-        return
-    if key in parameters().declared.parameters:
-        problem = f"all calls of the task {task_class.name} have the one key {key!r}"
-        _warn_at_task_body(task_class, f'{problem}.  For a key for each value of that argument, write key="{{{key}}}"')
 
 
 def _warn_of_rate_limit(task_class: Any, options: GuardOptions) -> None:
@@ -155,14 +185,14 @@ def _warn_at_task_body(task_class: Any, message: str) -> None:
     warnings.warn_explicit(message, UserWarning, body.co_filename, body.co_firstlineno)
 
 
-def _declared_options(task_class: type, name: str, options_class: type[GuardOptions]) -> GuardOptions:
-    """Return the options in the attribute `name`, changed by attributes that are named like options.  The nearest class wins."""
-    # Skip the attributes that Celery's tasks already have, such as `rate_limit`.
-    fields = [field for field in options_class.__dataclass_fields__ if field not in _TASK_ATTRIBUTES]
+def _options_and_changes(task_class: type, name: str, options_class: type[GuardOptions]) -> tuple[GuardOptions, dict[str, Any]]:
+    """Return the options in the attribute `name`, and the attributes that change them.  The nearest class wins."""
+    fields = [field for field in options_class.__dataclass_fields__ if field in OPTION_ATTRIBUTES]
     candidates: dict[str, Any] = {}
     for owner in task_class.__mro__:
         attributes = vars(owner)
         _reject_misspelt(attributes, fields)
+        _reject_options_of_other_kind(owner, fields)
         candidates = {field: attributes[field] for field in fields if field in attributes} | candidates
         if name in attributes:
             break
@@ -176,9 +206,7 @@ def _declared_options(task_class: type, name: str, options_class: type[GuardOpti
     options = attributes[name]
     if not isinstance(options, options_class):
         raise TypeError(f"{name} must be {options_class.__name__}(...), not {options!r}")
-    if not changes:
-        return options
-    return replace(options, **changes)
+    return options, changes
 
 
 def _is_option(task_class: Any, name: str, attributes: Mapping[str, Any]) -> bool:
@@ -201,7 +229,7 @@ def _is_option(task_class: Any, name: str, attributes: Mapping[str, Any]) -> boo
 
 def _reject_misspelt(attributes: Mapping[str, Any], fields: list[str]) -> None:
     """Raise `TypeError` for a class attribute that is an option of another library, or looks like a misspelt option."""
-    long_names = [field for field in fields if "_" in field and field not in _COMMON_NAMES]
+    long_names = _long_names(fields)
     for attribute, value in attributes.items():
         if _is_option_of_other_library(attribute, value):
             raise _foreign_option_error(attribute)
@@ -211,6 +239,25 @@ def _reject_misspelt(attributes: Mapping[str, Any], fields: list[str]) -> None:
             continue
         if suggestion := _suggestion(attribute, long_names, _ATTRIBUTE_CUTOFF):
             raise TypeError(f"unknown option {attribute!r}{suggestion}")
+
+
+def _reject_options_of_other_kind(owner: type, fields: list[str]) -> None:
+    """Raise `TypeError` for a singleton task's option in a limited task, and the reverse.  A class may have its own `limit`."""
+    for attribute, value in vars(owner).items():
+        if attribute in fields or attribute not in OPTION_ATTRIBUTES:
+            continue
+        if is_decorated(owner):  # the attribute is an argument of `app.task`, or an annotation
+            is_option = not any(attribute in vars(base) for base in owner.__mro__[1:])
+        else:
+            is_option = attribute in _long_names(OPTION_ATTRIBUTES) and not callable(value) and "coord_options" in dir(owner)
+        if is_option:
+            advice = _advice_for_other_decorator(attribute, value) or "did you mean 'limits'?"
+            raise TypeError(f"unknown option {attribute!r}: {advice}")
+
+
+def _long_names(fields: Iterable[str]) -> list[str]:
+    """Return the names that a task class hardly uses for something else."""
+    return [field for field in fields if "_" in field and field not in _COMMON_NAMES]
 
 
 def _suggestion(name: str, known: Iterable[str], cutoff: float) -> str:

@@ -1,13 +1,14 @@
 """The options of guarded tasks, checked when a task is declared.
 
-Rule: a misspelt option or an invalid value fails at import, with a hint.  It is never passed on to Celery, which would set it as an
-attribute that nothing reads.
+Rule: a misspelt option, an invalid value, or an option that has no effect beside the others fails at import, with a hint.  It is
+never passed on to Celery, which would set it as an attribute that nothing reads.
 
 The plugin's other modules mostly read `options.rules` (`rules.py`), which are calculated only once.
 """
 
 import inspect
 import math
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -72,7 +73,9 @@ class GuardOptions:
             if not math.isnan(seconds):  # `_faults` reports a value that is not a duration
                 object.__setattr__(self, name, seconds)
 
-        faults = [*_key_option_errors(self.key, self.unique_on), *self._faults()]
+        faults = [*_key_option_errors(self), *self._faults()]
+        if not faults:
+            faults = list(self._options_without_effect())
         if faults:
             raise ValueError("; ".join(faults))
 
@@ -92,6 +95,21 @@ class GuardOptions:
             yield from _duration_errors("wait_timeout", self.wait_timeout)
         if self.max_waiting is not None and not is_number(self.max_waiting, WAITING_MAX):
             yield f"max_waiting must be a number from 1 to {WAITING_MAX}, or None, not {self.max_waiting!r}"
+
+    def _options_without_effect(self) -> Iterable[str]:
+        """Yield a message for each option that the others turn off.  All values are valid."""
+        raise NotImplementedError
+
+    def _no_effect(self, names: Sequence[str], reason: str, remedy: str) -> Iterable[str]:
+        """Yield a message for each of these options that does not have its default."""
+        for name in names:
+            if getattr(self, name) != getattr(type(self), name):
+                yield f"{name} has no effect {reason}: remove it, or {remedy}"
+
+    @property
+    def _holds_shared_limit(self) -> bool:
+        """Whether one of the `limits` is a lock or has permits.  A rate is never full, and a run cannot lose it."""
+        return any(each.limit is not None for each in self.limits)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -202,6 +220,42 @@ class SingletonOptions(GuardOptions):
         if changed:
             yield f"debounce decides what a second call does: remove {' and '.join(changed)}"
 
+    def _options_without_effect(self) -> Iterable[str]:
+        if self.scope == "running":
+            reason = 'with scope="running", which sends each call without a check'
+            yield from self._no_effect(["on_duplicate", "queued_ttl"], reason, 'use scope="both"')
+            if self.on_unavailable == ("raise", "retry"):  # with "fail", the pair has an effect whatever its first value is
+                yield from self._no_effect(["on_unavailable"], reason, 'use scope="both"')
+
+        if self.scope == "queued":
+            yield from self._lock_options_without_lock()
+        else:
+            yield from self._lock_options_without_effect()
+
+    def _lock_options_without_lock(self) -> Iterable[str]:
+        names = ["cooldown", "until", "on_conflict", "max_waiting"]
+        if not self.limits:
+            names.append("wait_timeout")
+        if not self._holds_shared_limit:
+            names.append("on_lost")
+        yield from self._no_effect(names, 'with scope="queued", whose runs take no lock', 'use scope="both"')
+
+    def _lock_options_without_effect(self) -> Iterable[str]:
+        reason = f'with on_conflict="{self.on_conflict}", with which no duplicate waits for its turn'
+        if self.on_conflict != "wait":
+            yield from self._no_effect(["max_waiting"], reason, 'use on_conflict="wait"')
+        if self.on_conflict in ("skip", "fail") and not self.limits:
+            yield from self._no_effect(["wait_timeout"], reason, 'use on_conflict="wait"')
+
+        if self.until == "start":
+            names = ["rerun_if_dirty"]
+            if not self._holds_shared_limit:
+                names.append("on_lost")
+            yield from self._no_effect(names, 'with until="start", whose body runs without the lock', 'use until="finish"')
+        elif self.on_duplicate == "replace":
+            reason = 'with on_duplicate="replace", which also runs a call that comes during a run'
+            yield from self._no_effect(["rerun_if_dirty"], reason, 'use on_duplicate="return"')
+
 
 @dataclass(frozen=True, kw_only=True)
 class LimitedOptions(GuardOptions):
@@ -254,13 +308,24 @@ class LimitedOptions(GuardOptions):
         if self.limit is None and self.rate_limit is None:
             if not self.limits:
                 yield "give a limit, a rate_limit, or both, or limits that it shares with other tasks"
-            elif self.key is not None or self.unique_on:
+            elif self.key is not None or _has_unique_on(self):
                 yield "key and unique_on belong to the task's own limit and rate_limit: give the key to its Limit"
 
         has_fixed_limit = self.limit is not None and not callable(self.limit)
         if has_fixed_limit and not is_number(self.limit, PERMITS_MAX):
             yield f"limit must be a number from 1 to {PERMITS_MAX} or a callable, not {self.limit!r}"
         yield from rate_errors(self.rate_limit, self.burst)
+
+    def _options_without_effect(self) -> Iterable[str]:
+        if self.limit is None and not self._holds_shared_limit:
+            reason = "with only a rate, for which a task always waits, and which it cannot lose"
+            yield from self._no_effect(["on_full", "max_waiting", "on_lost"], reason, "add a limit")
+        elif self.on_full != "wait":
+            names = ["max_waiting"]
+            if self.rate_limit is None and not self.limits:  # otherwise it can wait for a rate or a pause
+                names.append("wait_timeout")
+            reason = f'with on_full="{self.on_full}", with which no task waits for a full limit'
+            yield from self._no_effect(names, reason, 'use on_full="wait"')
 
 
 def names_in_key(options: GuardOptions) -> frozenset[str]:
@@ -283,6 +348,20 @@ def check_key_names(options: GuardOptions, parameters: dict[str, inspect.Paramet
     unknown = sorted(names_in_key(options) - set(parameters))
     if unknown:
         raise ValueError(f"the task has no argument named {', '.join(unknown)}; its arguments are ({', '.join(parameters)})")
+
+
+def check_constant_key(key: str, parameters: dict[str, inspect.Parameter]) -> None:
+    """Raise `ValueError` if a key without braces is a list of the task's arguments, such as "user_id" or "shop, user.id"."""
+    fields = [field.strip() for field in key.split(",")]
+    if all(re.split(r"[.\[]", field)[0] in parameters for field in fields):
+        template = ",".join(f"{{{field}}}" for field in fields)
+        raise ValueError(f'key={key!r} has no braces, so all calls would have this one key: write key="{template}"')
+
+
+def _has_unique_on(options: GuardOptions) -> bool:
+    """Whether `unique_on` differs from its default."""
+    unique_on = tuple(options.unique_on) if isinstance(options.unique_on, list) else options.unique_on
+    return unique_on != type(options).unique_on
 
 
 def _key_names(options: GuardOptions) -> tuple[str, ...] | None:
@@ -316,12 +395,13 @@ def _on_unavailable_errors(value: tuple[Any, ...]) -> Iterable[str]:
     yield from _choice_errors("on_unavailable at run", value[1], UNAVAILABLE_AT_RUN)
 
 
-def _key_option_errors(key: Any, unique_on: Any) -> Iterable[str]:
+def _key_option_errors(options: GuardOptions) -> Iterable[str]:
+    unique_on: Any = options.unique_on
     if not isinstance(unique_on, str | tuple | list | None):
         yield f'unique_on must be a tuple of names such as ("user_id",), not {unique_on!r}'
-    if key is not None and unique_on:
+    if options.key is not None and _has_unique_on(options):
         yield "give key or unique_on, not both"
-    yield from key_errors(key)
+    yield from key_errors(options.key)
 
 
 def _limits_errors(limits: Any) -> Iterable[str]:

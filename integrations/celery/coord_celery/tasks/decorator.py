@@ -11,7 +11,7 @@ from celery import Celery, Task, current_app, shared_task
 
 from coord_celery.brokers.rabbitmq.support import declared_names
 from coord_celery.definition.call_key import KeyFunction
-from coord_celery.definition.declaration import check_names, reject_unknown
+from coord_celery.definition.declaration import check_base, check_names, reject_unknown
 from coord_celery.definition.limit import Limit, register_limits
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
@@ -138,10 +138,11 @@ def _make_decorator(
 ) -> Decorator[Any]:
     """Return the decorator: `app.task` with a base class that combines ours and the user's."""
     base = _with_guard(guard, celery_task_options.pop("base", None))
-    (options,) = declared.values()
+    ((attribute, options),) = declared.items()
     if app is not None:
         refuse_second_decorator(app)
     reject_unknown(celery_task_options, base, type(options))
+    check_base(base, attribute, options)
 
     def declare(function: Callable[..., Any]) -> Any:
         if isinstance(function, Task):

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from coord_celery.definition.declaration import OPTION_ATTRIBUTES
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.messages.headers import random_id
 from coord_celery.tasks.internals import SingletonInternals
@@ -25,3 +26,10 @@ class OwnTask(SingletonTask):
     #: Do not track child tasks, or the results of all steps of a workflow would be stored with its starter's state.
     trail = False
     _coord_internals_class = _OwnInternals
+
+    @classmethod
+    def annotate(cls) -> None:
+        """Apply `task_annotations`, except the plugin's options: those for "*" are meant for the app's own tasks, too."""
+        super().annotate()
+        for name in OPTION_ATTRIBUTES.intersection(vars(cls)):
+            delattr(cls, name)
