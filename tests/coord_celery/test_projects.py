@@ -120,7 +120,8 @@ def test_reservation_or_holder_without_a_project_counts_as_a_duplicate_in_every_
 
 @pytest.mark.parametrize("on_conflict", ["skip", "fail", "join", "wait"])
 def test_task_waits_for_a_lock_held_by_another_project_regardless_of_on_conflict(declare, on_conflict):
-    shop, billing = declare("shop"), declare("billing", on_conflict=on_conflict, wait_timeout=0.001)
+    timeout = 0.001 if on_conflict in ("join", "wait") else None
+    shop, billing = declare("shop"), declare("billing", on_conflict=on_conflict, wait_timeout=timeout)
     result = billing.delay()
     lot = billing.app.coord_link.client().parking(parking_path(billing.app))
     with lock_of(shop):

@@ -370,6 +370,8 @@ class _LimitsScenarioBuilder(_ConflictScenarioBuilder):
         self.task = replace(self.task, limits=tuple(self._limit(f"limit{number}") for number in range(self.rng.randint(1, 3))))
         if self.task.kind == "limited" and self.chance(0.4):
             options = {name: value for name, value in self.task.options.items() if name not in ("limit", "max_waiting")}
+            if all(each.limit is None for each in self.task.limits):  # a rate is never full
+                del options["on_full"]
             self.task = replace(self.task, options=options, key_form="none", has_limit_function=False)
         elif self.task.kind == "limited" and self.chance(0.4):
             self.task = replace(self.task, options=self.task.options | {"rate_limit": 5, "burst": self.rng.choice((1, 2))})

@@ -80,7 +80,8 @@ TABLE = {
 
 ALL_OPTIONS = [
     *(singleton(on_conflict=how, limits=[CRM]) for how in ("wait", "join", "skip", "fail")),
-    *(limited(on_full=how, max_waiting=1, limits=limits) for how in ("wait", "skip", "fail") for limits in ([], [CRM])),
+    *(limited(on_full=how, limits=limits) for how in ("skip", "fail") for limits in ([], [CRM])),
+    *(limited(max_waiting=1, limits=limits) for limits in ([], [CRM])),
 ]
 
 
