@@ -28,6 +28,8 @@ from celery.worker.request import Request
 from coord_celery import SingletonTask, init_app, limited_task, singleton_task
 from coord_celery.cluster.link import PoolChildConnection, ProducerConnection
 from coord_celery.config.settings import SETTINGS, Settings
+from coord_celery.events.settings import EventsSettings
+from coord_celery.messages.signing import Keyring
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
 from coord_celery.reservations.reservation import KeyTaken
 from coord_celery.running.results import result_of
@@ -336,23 +338,46 @@ def test_invalid_setting_is_reported(app, values, message):
 
 
 @pytest.mark.parametrize("django", [False, True])
-def test_misspelt_setting_is_reported_once(app, caplog, monkeypatch, django):
-    monkeypatch.setattr("coord_celery.config.settings._logged_warnings", set())
-    given = {"coord_url": URL, "coord_save_redis": True, "coord_region": "north", "broker_url": "memory://"}
+def test_misspelt_setting_is_refused(app, django):
+    given = {"coord_url": URL, "coord_save_redis": True, "broker_url": "memory://"}
     if django:
         given = {f"CELERY_{name.upper()}": value for name, value in given.items()}
     app.config_from_object(given, namespace="CELERY" if django else None)
-    for _ in range(2):
-        Settings.read(app)
     name = "CELERY_COORD_SAVE_REDIS" if django else "coord_save_redis"
     right = "CELERY_COORD_SAFE_REDIS" if django else "coord_safe_redis"
-    assert caplog.messages == [f"the setting {name} has no effect; did you mean {right}?"]
+    with pytest.raises(ImproperlyConfigured, match=f"the setting {name} has no effect; did you mean {right}"):
+        Settings.read(app)
+
+
+def test_programs_own_settings_are_not_taken_for_misspelt_ones(app):
+    own = {"CELERY_COORD_REGION": "north", "MAP_COORD_KEYS": "xy", "CELERY_COORD_URL_2": URL}
+    app.config_from_object({"CELERY_COORD_URL": URL, "CELERY_BROKER_URL": "memory://", **own}, namespace="CELERY")
+    assert Settings.read(app).url == URL
+
+
+@pytest.mark.parametrize("name", ["coord_accept_unsigned", "coord_eager", "coord_events_in_worker"])
+def test_text_is_refused_as_the_value_of_a_switch(app, name):
+    """The text "False" from an environment variable would turn it on."""
+    init_app(app).conf.update({"coord_events_topic": "/events", name: "False"})
+    with pytest.raises(ImproperlyConfigured, match=f"{name} must be True or False"):
+        Keyring.read(app), EventsSettings.read(app), app.coord_link.eager
+
+
+@pytest.mark.parametrize(
+    "setting", [{"coord_events_durability": "sync"}, {"coord_events_in_worker": True}, {"coord_events_logs": True}]
+)
+def test_setting_for_events_is_refused_without_a_topic_unless_events_are_turned_off(app, setting):
+    app.conf.update(setting)
+    with pytest.raises(ImproperlyConfigured, match="has no effect without coord_events_topic"):
+        EventsSettings.read(app)
+    app.conf.coord_events_topic = None
+    assert EventsSettings.read(app) is None
 
 
 def test_settings_list_matches_the_settings_that_the_plugin_reads():
     """Otherwise a correct name could be reported as misspelt."""
     source = "".join(path.read_text() for path in Path(coord_celery.__file__).parent.rglob("*.py"))
-    assert set(re.findall(r'conf\.get\("(coord_\w+)"', source)) == set(SETTINGS)
+    assert set(re.findall(r'conf(?:\.get\(|, )"(coord_\w+)"', source)) == set(SETTINGS)
 
 
 def test_publish_without_url_names_the_missing_setting(app):

@@ -1,4 +1,4 @@
-"""The warning about a handler whose event type is a mistake."""
+"""The warning or error for a handler whose event type is a mistake."""
 
 import re
 from pathlib import Path
@@ -30,8 +30,7 @@ def warning_for(event_type):
     [
         *[(each, "'task-failed'") for each in ("task-failure", "task_failure", "TaskFailed", "failed", "FAILURE", "tasks-failed")],
         *[(each, "'task-succeeded'") for each in ("task-success", "task-sucess", "task-succeed", "task-postrun")],
-        *[(each, "patterns") for each in ("task-*", "task.#", "*-failed", "task-failed,task-revoked")],
-        *[(each, "never reaches the topic") for each in ("task-sent", "worker-heartbeat", "task_sent", "heartbeat_sent")],
+        *[(each, "never reaches the topic") for each in ("task_sent", "heartbeat_sent")],
         ("task-fialed", "'task-failed'"),
         ("task-recieved", "'task-received'"),
         ("task-retry", "'task-retried'"),
@@ -46,6 +45,14 @@ def test_mistaken_type_gets_a_hint(event_type, hint):
     assert hint in warning_for(event_type)
 
 
+@pytest.mark.parametrize(
+    "event_type", ["task-*", "task.#", "*-failed", "task-failed,task-revoked", "task-sent", "worker-heartbeat"]
+)
+def test_type_that_no_event_can_have_is_refused(event_type):
+    with pytest.raises(ValueError, match=r"without patterns|never reaches the topic"):
+        on_event("task-failed", event_type, group="alarm")
+
+
 def test_own_types_are_silent():
     words = "progress finished-upload failed-upload restarted retrieved reserved removed mailed stalled seen stats saved updated"
     types = ["*", "coord-gap", "order-failed", "test-failed", "worker-stats", *(f"task-{word}" for word in words.split())]
@@ -55,7 +62,7 @@ def test_own_types_are_silent():
 def test_types_that_a_worker_records_are_silent():
     source = "".join(path.read_text() for path in Path(celery.__file__).with_name("worker").rglob("*.py"))
     types = set(re.findall(r"'((?:task|worker)-[a-z-]+)'", source))
-    assert list(filter(warning_for, types)) == ["worker-heartbeat"]
+    assert list(filter(warning_for, types - {"worker-heartbeat"})) == []
 
 
 @given(TYPES, st.sampled_from(["_", ".", " ", ":", ""]), st.sampled_from([str.lower, str.upper, str.title]))
@@ -70,8 +77,8 @@ def test_typo_names_the_type(event_type, index, edit):
     assert typo == event_type or repr(event_type) in warning_for(typo)
 
 
-@given(st.text())
-def test_any_text_can_be_registered(event_type):
+@given(st.text(st.characters(exclude_characters="*#?|,")).filter(lambda text: text not in ("task-sent", "worker-heartbeat")))
+def test_any_other_text_can_be_registered(event_type):
     warning_for(event_type)
 
 

@@ -26,7 +26,7 @@ from typing import Protocol
 
 from celery import Celery
 
-from coord_celery.config.setting_names import with_real_names
+from coord_celery.config.setting_names import switch, with_real_names
 from coord_celery.config.settings import Settings
 from coord_celery.pool.contact import Contact
 from coord_celery.pool.deferred_acks import send_ack
@@ -193,7 +193,7 @@ class AppLink:
     def eager(self) -> bool:
         """Whether eager and direct calls take locks outside of workers, too.  Works without `coord_url`."""
         app = self._app()
-        return bool(app is not None and app.conf.get("coord_eager", False))
+        return app is not None and bool(switch(app.conf, "coord_eager"))
 
     def connection(self) -> ProcessConnection:
         """Return the connection for the role of this process.  A new one contacts the cluster only when its client is used."""

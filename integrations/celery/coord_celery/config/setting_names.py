@@ -39,3 +39,13 @@ def misconfigured(message: str, conf: Any = None) -> Exception:
     """Return the error for an invalid setting."""
     error: Exception = ImproperlyConfigured(with_real_names(f"coord: {message}", conf))
     return error
+
+
+def switch(conf: Any, name: str) -> bool | None:
+    """Return a setting that is True or False; None if it is not set.  Raises `ImproperlyConfigured`, also for the text "False"."""
+    value = conf.get(name)
+    if value is None:
+        return None
+    if value not in (False, True):
+        raise misconfigured(f"{name} must be True or False, not {value!r}", conf)
+    return bool(value)

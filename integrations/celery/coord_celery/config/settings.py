@@ -36,7 +36,7 @@ from celery.exceptions import ImproperlyConfigured
 from coord_celery.adapter.app import hide_setting, is_default_broker
 from coord_celery.brokers.connections import driver_of
 from coord_celery.config.project import Project
-from coord_celery.config.setting_names import misconfigured, prefixed, real_name
+from coord_celery.config.setting_names import misconfigured, prefixed, real_name, switch
 from coord_celery.definition.hashed_keys import hash_setting
 from coord_core import errors
 from coord_core.client.arguments import seconds
@@ -149,7 +149,8 @@ class Settings:
     @classmethod
     def read(cls, app: Celery) -> Settings:
         """Return the app's settings.  Raises `ImproperlyConfigured`, which names the invalid setting."""
-        warn_of_misspelt(app.conf)
+        _reject_misspelt(app.conf)
+        switch(app.conf, "coord_eager")  # raises if the setting is invalid
         _check_overrides(app)
         hash_setting(app)  # raises if the setting is invalid
 
@@ -169,7 +170,7 @@ class Settings:
             events_topic=str(app.conf.get("coord_events_topic") or ""),
             redeliver_after_s=_redeliver_after_s(app.conf, ttl_s=ttl_ms / 1000),
             leases_plain_tasks=bool(app.conf.get("coord_redeliver_after")),
-            safe_redis=_safe_redis(app.conf),
+            safe_redis=switch(app.conf, "coord_safe_redis"),
             kills_programs=_kills_programs(app.conf),
         )
 
@@ -289,18 +290,8 @@ def _redeliver_after_s(conf: Any, *, ttl_s: float) -> float | None:
     return period_s
 
 
-def _safe_redis(conf: Any) -> bool | None:
-    setting = conf.get("coord_safe_redis")
-    if setting not in (None, False, True):  # the text "False" must not turn it on
-        raise misconfigured(f"coord_safe_redis must be True or False, not {setting!r}", conf)
-    return None if setting is None else bool(setting)
-
-
 def _kills_programs(conf: Any) -> bool:
-    setting = conf.get("coord_kill_programs")
-    if setting not in (None, False, True):  # the text "False" must not turn it on
-        raise misconfigured(f"coord_kill_programs must be True or False, not {setting!r}", conf)
-    return setting in (None, True) and sys.platform == "linux"
+    return switch(conf, "coord_kill_programs") is not False and sys.platform == "linux"
 
 
 def _uses_rabbitmq(app: Celery) -> bool:
@@ -329,17 +320,14 @@ def _parse_seconds(conf: Any, setting: str, value: Any) -> float:
     return duration_s
 
 
-def warn_of_misspelt(conf: Any) -> None:
-    """Warn once of each setting whose name is a near miss of one of ours.  Celery accepts every name."""
+def _reject_misspelt(conf: Any) -> None:
+    """Raise `ImproperlyConfigured` for a near miss of the name of a setting that is not set.  Celery accepts every name."""
+    prefix = prefixed(conf, "").lower()  # as in Django's CELERY_COORD_URL
     for setting in conf:
-        name = setting.lower()
-        if "coord_" not in name:
+        name = setting.lower().removeprefix(prefix)
+        if not name.startswith("coord_") or name in SETTINGS:
             continue
-        name = name[name.index("coord_") :]  # strip a prefix, as in Django's CELERY_COORD_URL
-        if name in SETTINGS or setting in _logged_warnings:
-            continue
-
         matches = difflib.get_close_matches(name, SETTINGS, n=1, cutoff=_MISSPELLING_CUTOFF)
-        if matches:
-            _logged_warnings.add(setting)
-            logger.warning("the setting %s has no effect; did you mean %s?", setting, real_name(conf, matches[0]))
+        if matches and conf.get(matches[0]) is None:
+            meant = real_name(conf, matches[0])
+            raise ImproperlyConfigured(f"coord: the setting {setting} has no effect; did you mean {meant}?  If not, rename it")

@@ -1,6 +1,7 @@
-"""Warns of a handler whose event type is probably a mistake.
+"""Finds the event types of handlers that are a mistake.
 
-Rule: an app may have types of its own.  So no type is refused, and an unknown type is only logged if it resembles a known one.
+Rule: an app may have types of its own.  So `@on_event` refuses only a type that no event can have.  An unknown type is only logged,
+if it resembles a known one.
 """
 
 import logging
@@ -54,13 +55,26 @@ def warn_of_mistaken_types(types: Iterable[object], owner: str) -> None:
             logger.warning("%s: the event type %r %s", owner, event_type, problem)
 
 
-def _problem_of(event_type: str) -> str | None:
+def reject_impossible_types(types: Iterable[str], owner: str) -> None:
+    """Raise `ValueError` for a type for which a handler would never be called."""
+    for event_type in types:
+        if problem := _why_impossible(event_type):
+            raise ValueError(f"{owner}: the event type {event_type!r} {problem}")
+
+
+def _why_impossible(event_type: str) -> str | None:
     if event_type in _UNRECORDED:
         return f"never reaches the topic: use {_UNRECORDED[event_type]}"
+    if event_type != ANY and re.search(r"[*#?|,]", event_type):
+        return f"is compared as it is, without patterns or lists: give each type separately, or {ANY!r} for all"
+    return None
+
+
+def _problem_of(event_type: str) -> str | None:
+    if problem := _why_impossible(event_type):
+        return problem
     if event_type in (ANY, *_KNOWN_TYPES):
         return None
-    if re.search(r"[*#?|,]", event_type):
-        return f"is compared as it is, without patterns or lists: give each type separately, or {ANY!r} for all"
 
     similar = _similar_types(event_type)
     if not similar:

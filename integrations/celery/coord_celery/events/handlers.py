@@ -12,7 +12,7 @@ from functools import partial
 from types import BuiltinMethodType, FrameType, MethodType
 from typing import Any, NamedTuple
 
-from coord_celery.events.event_types import ANY, warn_of_mistaken_types
+from coord_celery.events.event_types import ANY, reject_impossible_types, warn_of_mistaken_types
 from coord_celery.events.records import Event
 from coord_core.client.for_plugins import From
 
@@ -107,14 +107,17 @@ def on_event[F: Callable[[Event], Any]](*types: str, group: str, start: From = "
     `start`: where a new group starts: "earliest", "latest", an offset, a datetime, or a timedelta ago.
     `attempts`: after this many exceptions for one event, with growing pauses, the event is published on `<topic>/dead/<group>`.
 
-    Raises `ValueError` if no type is given, if `attempts` is below 1, or if two handlers of a group have a different `start`.
+    Raises `ValueError` if no type is given, if a type is a pattern or is never recorded, if `attempts` is below 1, or if two
+    handlers of a group have a different `start`.
     Raises `TypeError` if the handler cannot be called.
     """
     if not types or not all(isinstance(each, str) for each in types):
         raise ValueError('@on_event needs event types, such as @on_event("task-failed", group="billing")')
     if not (hasattr(attempts, "__index__") and attempts >= 1):
         raise ValueError(f"attempts of @on_event must be a whole number from 1, not {attempts!r}")
-    warn_of_mistaken_types(types, f"@on_event(group={group!r})")
+    owner = f"@on_event(group={group!r})"
+    reject_impossible_types(types, owner)
+    warn_of_mistaken_types(types, owner)
 
     def register(function: F) -> F:
         if not callable(function):

@@ -12,10 +12,16 @@ from typing import Any
 
 from celery import Celery
 
-from coord_celery.config.setting_names import misconfigured
+from coord_celery.config.setting_names import misconfigured, switch
 
 BUFFER = 10_000
 _DURABILITIES = ("async", "sync")
+_DEFAULTS = {
+    "coord_events_durability": "async",
+    "coord_events_buffer": BUFFER,
+    "coord_events_in_worker": False,
+    "coord_events_logs": False,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +41,7 @@ class EventsSettings:
         conf: Any = app.conf
         topic = conf.get("coord_events_topic")
         if not topic:
+            _check_unused(conf)
             return None
         durability, buffer = conf.get("coord_events_durability", "async"), conf.get("coord_events_buffer", BUFFER)
         if not str(topic).startswith("/"):
@@ -43,9 +50,8 @@ class EventsSettings:
             raise misconfigured(f'coord_events_durability must be "async" or "sync", not {durability!r}', app.conf)
         if not isinstance(buffer, int) or buffer < 1:
             raise misconfigured(f"coord_events_buffer must be a number of events from 1, not {buffer!r}", app.conf)
-        if not isinstance(logs := conf.get("coord_events_logs", False), bool):
-            raise misconfigured(f"coord_events_logs must be True or False, not {logs!r}", app.conf)
-        return cls(topic, durability == "sync", buffer, bool(conf.get("coord_events_in_worker", False)), logs)
+        in_worker = bool(switch(conf, "coord_events_in_worker"))
+        return cls(topic, durability == "sync", buffer, in_worker, logs=bool(switch(conf, "coord_events_logs")))
 
     @classmethod
     def demand(cls, app: Celery) -> EventsSettings:
@@ -54,3 +60,13 @@ class EventsSettings:
         if settings is None:
             raise misconfigured('coord_events_topic is not set; set it to a path such as "/celery/events"', app.conf)
         return settings
+
+
+def _check_unused(conf: Any) -> None:
+    """Raise `ImproperlyConfigured` for a setting that needs a topic, unless the app has turned events off with an empty one."""
+    if "coord_events_topic" in conf:
+        return
+    for name, default in _DEFAULTS.items():
+        if conf.get(name) not in (None, default):
+            advice = 'set that to a path such as "/celery/events", or to None for no events'
+            raise misconfigured(f"{name} has no effect without coord_events_topic: {advice}", conf)

@@ -20,7 +20,7 @@ import msgspec
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 
-from coord_celery.config.setting_names import real_name, with_real_names
+from coord_celery.config.setting_names import real_name, switch, with_real_names
 from coord_celery.config.settings import Settings
 from coord_core import errors
 from coord_core.client.url import parse_url, split_address
@@ -60,7 +60,7 @@ class Keyring:
         keys = _read_keys(app.conf)
         for fault in _key_errors(keys):
             raise KeysUnusable(f"coord: {fault}; make a key with `openssl rand -hex 32`")
-        return cls(keys, bool(app.conf.get("coord_accept_unsigned", False)))
+        return cls(keys, bool(switch(app.conf, "coord_accept_unsigned")))
 
     def sign(self, *facts: SignedValue) -> bytes:
         """Return the signature of the values, in this order; b"" without a key."""

@@ -62,6 +62,16 @@ def start(consumer):
     return consumer.coord_redis
 
 
+class OtherBroker(memory.Transport):
+    driver_type = "sqs"
+
+
+def test_period_of_the_lease_is_refused_with_another_broker_except_that_of_tests(connect):
+    with pytest.raises(ImproperlyConfigured, match=f"{LEASE} has no effect, because the broker is not Redis"):
+        start(connect(transport=OtherBroker, **{LEASE: 60}))
+    assert start(connect(transport=OtherBroker)) == start(connect(url="memory://", **{LEASE: 60})) == RedisSupport()
+
+
 def forbid(broker, *rules):
     broker.client.execute_command("ACL", "SETUSER", "default", *rules)
 

@@ -233,13 +233,6 @@ def test_worker_with_both_settings_off_sends_no_script_for_its_messages(make_sho
 
 
 @pytest.mark.slow
-def test_other_broker_logs_one_line(make_shop):
-    shop = make_shop(url="memory://")
-    shop.start_worker("-c", "1")
-    assert len(logged(shop, "coord_redeliver_after has no effect")) == 1
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("transport", "error"), [({}, "Redis refuses"), ({"ack_emulation": False}, "ack_emulation")])
 def test_worker_does_not_start_if_it_cannot_have_a_lease(make_shop, broker, transport, error):
     broker.client.execute_command("ACL", "SETUSER", "default", "-time")

@@ -57,7 +57,7 @@ def make_app(seed: int, directory: str, broker: str, results: str, coord_url: st
         coord_url=f"{coord_url.rstrip('/')}/{name}?timeout=60s",
         coord_session_ttl=8,
         coord_lease_margin=1,
-        coord_redeliver_after=10,
+        coord_redeliver_after=10 if setup_of(seed).broker == "redis" else None,
     )
     app.directory = Path(directory)
 

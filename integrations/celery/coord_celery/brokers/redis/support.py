@@ -52,8 +52,9 @@ def _decide(consumer: Any) -> RedisSupport:
     app, transport = consumer.app, consumer.connection.transport
     settings = app.coord_link.settings
     if transport.driver_type != "redis":
-        if settings.leases_plain_tasks:
-            logger.warning("%s has no effect, because the broker is not Redis", real_name(app.conf, _LEASE))
+        is_test = transport.driver_type == "memory"
+        if settings.leases_plain_tasks and not is_test:
+            raise misconfigured(f"{_LEASE} has no effect, because the broker is not Redis: remove the setting", app.conf)
         return RedisSupport()
 
     tests = {}
