@@ -4,7 +4,9 @@ The tasks run in this process, through the function that Celery's workers call f
 """
 
 import asyncio
+import contextlib
 import functools
+import inspect
 import itertools
 import logging
 import threading
@@ -13,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from celery import Celery, Task
 from celery.app import trace
+from celery.exceptions import ImproperlyConfigured
 from coord_celery import LimitedTask, LockLost, SingletonOptions, SingletonTask, limited_task, singleton_task
 
 import coord_core
@@ -148,23 +151,160 @@ def test_task_class_with_dunder_call_and_no_run_method_is_refused(app):
         app.register_task(Work())
 
 
-def test_body_that_still_runs_without_the_lock_is_logged(app, caplog):
-    class CallsElsewhere(SingletonTask):
-        abstract = True
+class CallsElsewhere(SingletonTask):
+    def __call__(self, *args, **kwargs):
+        with ThreadPoolExecutor(1) as threads:
+            return threads.submit(self.run, *args, **kwargs).result()
 
-        def __call__(self, *args, **kwargs):
-            with ThreadPoolExecutor(1) as threads:
-                return threads.submit(self.run, *args, **kwargs).result()
 
-    @app.task(base=CallsElsewhere, shared=False)
+class CallsFunction(SingletonTask):
+    def __call__(self, *args, **kwargs):
+        return type(self).run(*args, **kwargs)
+
+
+class CallsNothing(SingletonTask):
+    def __call__(self, *args, **kwargs):
+        return "worked"
+
+
+@pytest.mark.parametrize("base", [CallsFunction, CallsNothing])
+def test_task_whose_dunder_call_never_takes_the_lock_fails(app, base):
+    @app.task(base=base, shared=False)
     def work():
         return "worked"
 
-    with caplog.at_level(logging.ERROR, "coord.celery"):
+    with pytest.raises(ImproperlyConfigured, match="never took its lock: its __call__ must call"):
         run(work)
+
+
+def test_body_that_dunder_call_moves_to_another_thread_fails_before_it_runs(app):
+    ran = []
+
+    @app.task(base=CallsElsewhere, shared=False)
+    def work():
+        ran.append(1)
+
+    with pytest.raises(InvalidRequest, match="cannot take its lock"):
         run(work)
-    assert [record.message for record in caplog.records if "never took its lock" in record.message][1:] == []
-    assert "never took its lock: its __call__ must call" in caplog.text
+    assert ran == []
+
+
+async def coroutine(self):
+    return holder(self)
+
+
+async def async_generator(self):
+    yield
+
+
+def generator(self):
+    yield
+
+
+def passed_on(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        try:
+            result = function(*args, **kwargs)
+        finally:
+            logging.getLogger("shop").info("%s has ended", function.__name__)
+        return result
+
+    return wrapper
+
+
+def opaque(function):
+    return functools.wraps(function)(lambda self: [function(self)].pop())
+
+
+def in_event_loop(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        result = function(*args, **kwargs)
+        if inspect.iscoroutine(result):
+            return asyncio.run(result)
+        return result
+
+    return wrapper
+
+
+def in_event_loop_if_async(function):
+    runner = in_event_loop(function) if inspect.iscoroutinefunction(function) else None
+
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        if runner is not None:
+            return runner(*args, **kwargs)
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+class InContext(Task):
+    def __call__(self, *args, **kwargs):
+        with contextlib.nullcontext():
+            return self.run(*args, **kwargs)
+
+
+class AwaitsResult(Task):
+    def __call__(self, *args, **kwargs):
+        return asyncio.run(super().__call__(*args, **kwargs))
+
+
+@pytest.mark.parametrize("function", [coroutine, async_generator, generator])
+@pytest.mark.parametrize("wrap", [lambda function: function, passed_on, lambda function: logged(passed_on(function))])
+def test_body_that_would_never_run_is_refused(app, function, wrap):
+    body = wrap(function)
+    declarations = [
+        lambda: singleton_task(bind=True)(body),  # Celery would make this task only later
+        lambda: limited_task(app, limit=2, bind=True, base=InContext)(body),
+        lambda: app.task(base=CallsSuper, bind=True, shared=False)(body),
+        lambda: app.register_task(type("Work", (LimitedTask,), {"run": body})()),
+    ]
+    for declare in declarations:
+        with pytest.raises(TypeError, match="so its body would never run: write a plain function"):
+            declare()
+
+
+@pytest.mark.parametrize("wrap", [in_event_loop, in_event_loop_if_async])
+def test_coroutine_that_a_decorator_runs_has_the_lock(app, wrap):
+    assert run(singleton_task(app, bind=True, shared=False)(passed_on(wrap(coroutine)))) is True
+
+
+def test_coroutine_that_a_task_class_or_an_annotation_runs_has_the_lock(app):
+    annotate(app, annotated={"@run": in_event_loop})
+    assert run(singleton_task(app, name="annotated", bind=True, shared=False)(coroutine)) is True
+    assert run(singleton_task(app, name="base", bind=True, shared=False, base=AwaitsResult)(coroutine)) is True
+
+    outside = type("Outside", (AwaitsResult, SingletonTask), {})
+    assert run(app.task(name="subclass", bind=True, shared=False, base=outside)(coroutine)) is True
+
+    app.Task = AwaitsResult
+    assert run(singleton_task(app, name="of app", bind=True, shared=False)(coroutine)) is True
+
+
+@pytest.mark.parametrize("function", [coroutine, async_generator, generator])
+@pytest.mark.parametrize("base", [SingletonTask, CallsRun])
+def test_task_that_returns_a_body_which_has_not_run_fails(app, base, function):
+    work = app.task(base=base, name="work", bind=True, shared=False)(opaque(function))
+    with pytest.raises(TypeError, match="has not run"):
+        run(work)
+    assert work.apply().state == "FAILURE"
+
+
+def test_direct_call_with_a_lock_returns_no_coroutine_that_would_run_after_the_release(app):
+    app.conf.coord_eager = True
+    work = app.task(base=RunsAnEventLoop, bind=True, shared=False)(coroutine)
+    with pytest.raises(TypeError, match="has not run"):
+        work()
 
 
 def _wrap_run(task):

@@ -22,6 +22,7 @@ _CALLERS_OF_BODIES = frozenset(
         "pydantic_wrapper.<locals>.wrapper",
         "Body.__get__.<locals>.run.<locals>.call_body",
         "Body.__get__.<locals>.run_async",
+        "_wrap_own_call.<locals>.checked_call",
         "GuardedTask.__call__.<locals>.<lambda>",
     }
 )

@@ -13,6 +13,7 @@ from typing import Any
 from celery import Task
 
 from coord_celery.adapter.task import is_decorated
+from coord_celery.definition.lazy_bodies import check_body
 from coord_celery.definition.limit import Limit, register_limits
 from coord_celery.definition.options import (
     GuardOptions,
@@ -134,6 +135,7 @@ def _has_limit(value: Any) -> bool:
 
 
 def _check_with_app(task_class: Any, options: GuardOptions) -> None:
+    check_body(task_class.name or task_class.__name__, task_class.run, task_class.__mro__)
     if callable(task_class.rate_limit):  # Celery's worker would not start
         raise TypeError(
             f"the task {task_class.name} has a function as Celery's own rate_limit:"

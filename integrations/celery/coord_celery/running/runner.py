@@ -33,6 +33,7 @@ from coord_celery.adapter.request import DELIVERY
 from coord_celery.adapter.tracer import Tracer, attach, drop_traceback_of_ignore
 from coord_celery.cluster.link import AppLink, PoolChildConnection, Role
 from coord_celery.definition.call_key import PassedOn, key_of_call
+from coord_celery.definition.lazy_bodies import check_result
 from coord_celery.errors import LockLost
 from coord_celery.messages.headers import OBSERVED
 from coord_celery.pool.shared_state import LossPolicy, Progress
@@ -57,8 +58,8 @@ _runs_awaiting_body: set[Run] = set()
 #: The runs, in all threads, that have started and not ended.
 _started_runs: set[Run] = set()
 
-#: Names of tasks for which an error was logged because they ended without requesting their lock.
-_warned_unguarded: set[str] = set()
+#: The runs, in all threads, whose class has a `__call__` that comes before the guard's, and has not returned.
+_runs_in_own_call: set[Run] = set()
 
 
 class _NotStarted(BaseException):
@@ -181,6 +182,31 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
     return _call_guarded(run, args, kwargs, inner, is_body=is_body)
 
 
+@contextlib.contextmanager
+def in_own_call(task: Guarded) -> Iterator[None]:
+    """Surround a `__call__` that comes before the guard's."""
+    run = _current_with_id(task, task.request.id)
+    if run is None or run.phase is not Phase.NEW:
+        yield
+        return
+    _runs_in_own_call.add(run)
+    try:
+        yield
+    finally:
+        _runs_in_own_call.discard(run)
+
+
+def check_end(task: Guarded, result: object) -> None:
+    """The outermost `__call__` has returned.  Raise if Celery would report a success although no body has run under the lock."""
+    if task.request.called_directly:
+        return
+    check_result(task.name, result)
+    run = _current_with_id(task, task.request.id)
+    if run is not None and run.phase is Phase.NEW:
+        advice = "its __call__ must call super().__call__(...) or self.run(...), or raise an exception such as Ignore"
+        raise ImproperlyConfigured(f"the task {task.name} has ended, but never took its lock: {advice}")
+
+
 def calls_hooks(task: Guarded) -> bool:
     """Whether the hooks that follow the body are called for the message of this thread."""
     run = current(task)
@@ -217,8 +243,6 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
         _end_inline(run, state, result)
         return
 
-    if state == states.SUCCESS and run.phase is Phase.NEW:
-        _warn_unguarded(task)
     error = sys.exception()
     if isinstance(error, Exception) and _runs.late_ends is not None:
         # A hook or the result backend has raised the error.  Celery has yet to store FAILURE, and to call `on_failure`.
@@ -245,7 +269,7 @@ def _push(run: Run) -> Run:
 def _call_directly(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:
     """Like `call`, for a task that is called as a function."""
     if is_body and _is_awaited_in_other_thread(task):
-        raise errors.InvalidRequest(f"{task.name} cannot take its lock: its __call__ calls a wrapper of the body in another thread")
+        raise errors.InvalidRequest(f"{task.name} cannot take its lock: its __call__ calls the body in another thread")
     if not direct_calls.takes_locks(task):
         return inner(task)
     if is_body and _is_body_of_run_in_other_thread(task, args, kwargs):
@@ -255,7 +279,9 @@ def _call_directly(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guard
 
     run = _push(Run.of_direct_call(task))
     try:
-        return _call_guarded(run, args, kwargs, inner, is_body=is_body)
+        result = _call_guarded(run, args, kwargs, inner, is_body=is_body)
+        check_result(task.name, result)  # it would run after the release
+        return result
     finally:
         _end_inline(run, state=None)  # a direct call gets no `task_postrun`
 
@@ -266,7 +292,8 @@ def _is_awaited_in_other_thread(task: Guarded) -> bool:
         return False
     if not _may_be_helper_thread(task):
         return False
-    return any(run.task.name == task.name for run in list(_runs_awaiting_body))
+    unstarted = [run for run in list(_runs_in_own_call) if run.phase is Phase.NEW]
+    return any(run.task.name == task.name for run in (*_runs_awaiting_body.copy(), *unstarted))
 
 
 def _is_body_of_run_in_other_thread(task: Guarded, args: Any, kwargs: Any) -> bool:
@@ -480,14 +507,6 @@ def _unsupported_worker(task: Guarded, reason: str) -> Exception:
     advice = "use Celery's own Strategy, and the pool prefork, threads, solo, gevent or eventlet"
     error: Exception = ImproperlyConfigured(f"coord cannot protect {task.name}, because {reason}; {advice}")
     return error
-
-
-def _warn_unguarded(task: Guarded) -> None:
-    """Log a task that has ended without requesting its lock, once for each task."""
-    if task.name not in _warned_unguarded:
-        _warned_unguarded.add(task.name)
-        advice = "its __call__ must call super().__call__(...) or self.run(...), in the same thread"
-        logger.error("Task %s[%s] has ended, but never took its lock: %s", task.name, task.request.id, advice)
 
 
 def install_lost_handler(link: AppLink) -> None:

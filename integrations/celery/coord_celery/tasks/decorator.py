@@ -12,6 +12,7 @@ from celery import Celery, Task, current_app, shared_task
 from coord_celery.brokers.rabbitmq.support import declared_names
 from coord_celery.definition.call_key import KeyFunction
 from coord_celery.definition.declaration import check_base, check_names, reject_unknown
+from coord_celery.definition.lazy_bodies import check_body, has_lazy_body
 from coord_celery.definition.limit import Limit, register_limits
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
@@ -161,6 +162,8 @@ def _make_decorator(
             check_names(options, functools.partial(Parameters, body, app_task_class.__mro__))
 
         name = celery_task_options.get("name") or _default_name(app, function)
+        if has_lazy_body(function):
+            _check_lazy_body(app or current_app, name, function, guard, base)
         declared_names.add(name)
         if app is not None and options.limits:  # Register the limits now, because Celery may bind the task to the app much later.
             register_limits(app, name, options.limits)
@@ -169,6 +172,16 @@ def _make_decorator(
         return celery_decorator(base=base, **declared, **celery_task_options)(function)
 
     return cast("Decorator[Any]", declare)
+
+
+def _check_lazy_body(app: Celery, name: str, function: Callable[..., Any], guard: type, base: type) -> None:
+    """Raise now, and not only when Celery binds the task.  This loads the app's settings and its task class."""
+    if app.conf.task_annotations:  # they can wrap the body, and apply only then
+        return
+    classes = base.__mro__
+    if base is guard:
+        classes += app.Task.__mro__
+    check_body(name, function, classes)
 
 
 def _default_name(app: Celery | None, function: Callable[..., Any]) -> str:

@@ -6,7 +6,7 @@ runs.
 The body of a task never runs without the lock.  Celery calls a task's `__call__`, and `GuardedTask.__call__` takes the lock.  But a
 subclass, a mixin or a monkey patch may have a `__call__` that calls `self.run` instead of `super().__call__`, as Celery's
 documentation shows.  So the method `run` is wrapped, too (`Body`): it takes the lock unless this run already has it.  The
-hooks are wrapped in the same way (`hooks.py`).
+hooks are wrapped in the same way (`hooks.py`).  If such a `__call__` returns without having called either, the task fails.
 
 The body gets a `self` of its own for each run, so that `self.coord` refers to that run in all threads that use this `self`.
 """
@@ -23,6 +23,7 @@ from celery.exceptions import Ignore
 from coord_celery.adapter.task import Arguments, inherit_from_class_of_app, is_decorated
 from coord_celery.cluster.link import AppLink
 from coord_celery.definition.declaration import complete
+from coord_celery.definition.lazy_bodies import LAZY_TYPES
 from coord_celery.definition.models import converter_of
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
@@ -156,7 +157,10 @@ class Body:
             return runner.call(task, args, kwargs, call_body, is_body=True)
 
         async def run_async(*args: Any, **kwargs: Any) -> Any:
-            return await run(*args, **kwargs)
+            result = run(*args, **kwargs)
+            if inspect.isawaitable(result):  # not that of a skipped call
+                return await result
+            return result
 
         if self._is_async is None:
             self._is_async = inspect.iscoroutinefunction(body)
@@ -213,6 +217,7 @@ class GuardedTask(Task):  # type: ignore[misc]
             complete(cls, functools.partial(body.parameters, cls))
         else:  # the class has no `run` of its own
             complete(cls, None)
+        _wrap_own_call(cls)
         return app
 
     @classmethod
@@ -312,7 +317,10 @@ class GuardedTask(Task):  # type: ignore[misc]
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the body under its lock or permits.  Usually `before_start` has taken them; otherwise this method does."""
-        return runner.call(self, args, kwargs, lambda task: super().__call__(*args, **kwargs), is_body=False)
+        result = runner.call(self, args, kwargs, lambda task: super().__call__(*args, **kwargs), is_body=False)
+        if isinstance(result, LAZY_TYPES) and type(self).__call__ is GuardedTask.__call__:  # a subclass may still run it
+            runner.check_end(self, result)
+        return result
 
     def replace(self, sig: Any) -> Any:
         """Replace the task as Celery does.  Its successors do not conflict with it."""
@@ -324,6 +332,30 @@ class GuardedTask(Task):  # type: ignore[misc]
         except Ignore:
             runner.on_successor_sent(self, self.request.id)
             raise
+
+
+def _wrap_own_call(task_class: type[GuardedTask]) -> None:
+    """If a bound class has a `__call__` that comes before the guard's, check what that has done when it returns."""
+    own_call = vars(task_class).get("__call__")
+    if task_class.__call__ is GuardedTask.__call__ or getattr(own_call, "coord_class", None) is task_class:
+        return
+
+    def checked_call(self: GuardedTask, /, *args: Any, **kwargs: Any) -> Any:
+        if own_call is None:
+            call = super(task_class, self).__call__
+        else:
+            call = own_call.__get__(self, task_class)
+        if type(self) is not task_class:  # a subclass has called it
+            return call(*args, **kwargs)
+        with runner.in_own_call(self):
+            result = call(*args, **kwargs)
+        runner.check_end(self, result)
+        return result
+
+    if own_call is not None:
+        functools.update_wrapper(checked_call, own_call)
+    vars(checked_call)["coord_class"] = task_class
+    task_class.__call__ = checked_call  # type: ignore[method-assign]
 
 
 class SingletonTask(GuardedTask):
