@@ -103,7 +103,7 @@ class RunsAnEventLoop(SingletonTask):
     abstract = True
 
     def __call__(self, *args, **kwargs):
-        return asyncio.run(self.run(*args, **kwargs)) if asyncio.iscoroutinefunction(self.run) else "no coroutine"
+        return asyncio.run(self.run(*args, **kwargs)) if inspect.iscoroutinefunction(self.run) else "no coroutine"
 
 
 @pytest.mark.parametrize("base", [SingletonTask, CallsRun, CallsSuper, CallsCelery, TimedTask], ids=lambda base: base.__name__)

@@ -194,7 +194,7 @@ def test_waiting_task_is_cleaned_up_if_its_key_function_fails(app, declare, log)
 @pytest.mark.parametrize("in_the_way", ["nothing", "a lock", "an outage"])
 @pytest.mark.parametrize("on_unavailable", ["retry", "fail"])
 def test_redelivered_message_does_not_change_the_stored_result(app, declare, log, monkeypatch, in_the_way, on_unavailable):
-    task = declare(on_unavailable=("raise", on_unavailable))
+    task = declare(on_unavailable=("send", on_unavailable))
     result = task.delay(7, "fails")
     message = take(task)
     run(task, message, redelivered=True)
