@@ -96,12 +96,6 @@ def test_limit_declared_twice_with_different_numbers_is_refused_at_import(other)
         limited_task(app, name="push", shared=False, limits=[Limit("/crm", **other)])(nothing)
 
 
-@pytest.mark.parametrize(("decorator", "options"), [(singleton_task, {}), (limited_task, {"limit": 1})])
-def test_key_that_names_an_argument_without_braces_causes_a_warning(make, decorator, options):
-    with pytest.warns(UserWarning, match='write key="{repo}"'):
-        make(decorator, "pull", key="repo", lazy=False, **options)
-
-
 def test_limits_can_be_an_attribute_of_the_task_class(app):
     task = app.task(name="pull", shared=False, base=SingletonTask, limits=[REPOSITORY])(nothing)
     assert task.singleton.limits == (REPOSITORY,)

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from celery import Celery
-from coord_celery import LockLost
+from coord_celery import LockLost, SingletonTask
 from coord_celery.config.settings import Settings
 from coord_celery.pool.shared_state import LossPolicy, StopCause
 from coord_celery.pool.stoppable import Stoppable, Stopped, raise_if_stopped
@@ -56,6 +56,21 @@ def test_exception_passes_except_exception_and_autoretry_and_lets_the_task_clean
     with pytest.raises(Stopped, match="a reason"):
         declare(body, autoretry_for=(Exception,))[0]()
     assert done == ["cleaned up"]
+
+
+def test_dunder_call_of_a_guarded_class_is_stopped_like_the_body(declare):
+    done = []
+
+    class Own(SingletonTask):
+        def __call__(self, stop):
+            stop()
+            done.append("went on")
+
+    def body(stop): ...
+
+    with pytest.raises(Stopped, match="a reason"):
+        declare(body, base=Own)[0]()
+    assert done == []
 
 
 def test_loop_without_calls_is_stopped_from_another_thread_and_other_threads_go_on(declare):
