@@ -413,3 +413,8 @@ def test_invalid_workflow_arguments_raise_immediately(bench):
     ]:
         with pytest.raises((TypeError, ValueError), match=hint):
             call()
+
+
+def test_error_for_a_list_of_steps_shows_no_arguments(bench):
+    with pytest.raises(TypeError, match=r"not list$"):
+        singleton_workflow([bench.step("password")], "nightly")

@@ -75,7 +75,8 @@ def singleton_workflow(canvas: Signature, name: str, *, on_conflict: str = "wait
     Raises `TypeError` or `ValueError` for an invalid argument.
     """
     if not isinstance(canvas, Signature):
-        raise TypeError(f"the first argument must be a chain, a group, a chord or a signature such as task.s(), not {canvas!r}")
+        given = type(canvas).__name__  # a list of signatures would show their arguments
+        raise TypeError(f"the first argument must be a chain, a group, a chord or a signature such as task.s(), not {given}")
     path, hold_s, plain = _path_of(name), arguments.seconds(hold), plain_copy(canvas)
     if on_conflict not in ON_CONFLICT:
         raise ValueError(f"on_conflict must be one of {', '.join(ON_CONFLICT)}, not {on_conflict!r}")
