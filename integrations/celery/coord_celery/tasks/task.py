@@ -355,7 +355,7 @@ def _wrap_own_call(task_class: type[GuardedTask]) -> None:
     if own_call is not None:
         functools.update_wrapper(checked_call, own_call)
     vars(checked_call)["coord_class"] = task_class
-    task_class.__call__ = checked_call  # type: ignore[method-assign]
+    task_class.__call__ = checked_call  # type: ignore[assignment, method-assign]
 
 
 class SingletonTask(GuardedTask):
