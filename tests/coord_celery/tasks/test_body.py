@@ -13,6 +13,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import wrapt
 from celery import Celery, Task
 from celery.app import trace
 from celery.exceptions import ImproperlyConfigured
@@ -248,6 +249,11 @@ def in_event_loop_if_async(function):
     return wrapper
 
 
+@wrapt.decorator
+def in_event_loop_with_wrapt(function, instance, args, kwargs):
+    return asyncio.run(function(*args, **kwargs))
+
+
 class InContext(Task):
     def __call__(self, *args, **kwargs):
         with contextlib.nullcontext():
@@ -274,8 +280,9 @@ def test_body_that_would_never_run_is_refused(app, function, wrap):
             declare()
 
 
-@pytest.mark.parametrize("wrap", [in_event_loop, in_event_loop_if_async])
+@pytest.mark.parametrize("wrap", [in_event_loop, in_event_loop_if_async, in_event_loop_with_wrapt])
 def test_coroutine_that_a_decorator_runs_has_the_lock(app, wrap):
+    assert run(singleton_task(app, name="outermost", bind=True, shared=False)(wrap(coroutine))) is True
     assert run(singleton_task(app, bind=True, shared=False)(passed_on(wrap(coroutine)))) is True
 
 

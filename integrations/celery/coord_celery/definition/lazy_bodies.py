@@ -30,6 +30,11 @@ def has_lazy_body(function: Any) -> bool:
         return False
 
 
+def is_proxy(function: Any) -> bool:
+    """Return whether this only looks like the function that it wraps, as a decorator of wrapt does.  It may run that function."""
+    return type(function) is not function.__class__
+
+
 def check_body(name: str, body: Any, task_classes: Iterable[type]) -> None:
     """Raise `TypeError` if calling the task would only create a coroutine or a generator.  `task_classes`: with their bases."""
     if not has_lazy_body(body):
@@ -38,9 +43,11 @@ def check_body(name: str, body: Any, task_classes: Iterable[type]) -> None:
         return
 
     while not _is_lazy(body):
-        if not inspect.isfunction(body) or not _only_returns_result(body, partial(_is_wrapped, body)):
+        if type(body) is not FunctionType or not _only_returns_result(body, partial(_is_wrapped, body)):
             return
         body = vars(body)["__wrapped__"]
+    if is_proxy(body):
+        return
     if inspect.isgeneratorfunction(body):
         raise TypeError(f"the task {name} is a generator, so its body would never run: {_GENERATOR_ADVICE}")
     raise TypeError(f"the task {name} is an `async def` function, so its body would never run: {_ASYNC_ADVICE}")

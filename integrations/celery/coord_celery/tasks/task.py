@@ -23,7 +23,7 @@ from celery.exceptions import Ignore
 from coord_celery.adapter.task import Arguments, inherit_from_class_of_app, is_decorated
 from coord_celery.cluster.link import AppLink
 from coord_celery.definition.declaration import complete
-from coord_celery.definition.lazy_bodies import LAZY_TYPES
+from coord_celery.definition.lazy_bodies import LAZY_TYPES, is_proxy
 from coord_celery.definition.models import converter_of
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
@@ -164,9 +164,12 @@ class Body:
 
         if self._is_async is None:
             self._is_async = inspect.iscoroutinefunction(body)
+        if not self._is_async:
+            return functools.wraps(body)(run)
         # Some task classes check whether the body is a coroutine function, and run an event loop for it.
-        wrapper = run_async if self._is_async else run
-        return functools.wraps(body)(wrapper)
+        if is_proxy(body):
+            return inspect.markcoroutinefunction(functools.wraps(body)(run))
+        return functools.wraps(body)(run_async)
 
 
 class GuardedTask(Task):  # type: ignore[misc]
