@@ -75,7 +75,7 @@ from coord_celery.app import init_app
 from coord_celery.beat.entries import BeatEntries, ListedEntry
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.options import LimitedOptions, SingletonOptions
-from coord_celery.errors import CoordUnavailable, DuplicateTask, LockLost, SingletonConflict, SingletonError
+from coord_celery.errors import CoordUnavailable, DuplicateTask, KeyArgumentError, LockLost, SingletonConflict, SingletonError
 from coord_celery.events.handlers import on_event
 from coord_celery.publishing.status import TaskStatus
 from coord_celery.tasks.decorator import limited_task, singleton_task
@@ -89,6 +89,7 @@ __all__ = [
     "Coord",
     "CoordUnavailable",
     "DuplicateTask",
+    "KeyArgumentError",
     "Limit",
     "LimitedOptions",
     "LimitedTask",

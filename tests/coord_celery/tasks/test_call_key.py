@@ -7,7 +7,8 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pytest
-from coord_celery.definition.call_key import GLOBAL_KEY, call_key
+from coord_celery.definition.call_key import call_key
+from coord_celery.definition.key_text import GLOBAL_KEY
 from coord_celery.definition.parameters import Parameters
 from hypothesis import given
 from hypothesis import strategies as st

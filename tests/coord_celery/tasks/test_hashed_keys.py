@@ -4,7 +4,7 @@ import logging
 
 import pytest
 from celery import states
-from coord_celery import DuplicateTask, Limit, SingletonTask, limited_task, singleton_task, singleton_workflow
+from coord_celery import DuplicateTask, Limit, SingletonTask, limited_task, singleton_task
 from coord_celery.commands.queue import keys_of
 from coord_celery.definition.hashed_keys import hashed
 from coord_celery.pending.stored import pending_calls
@@ -43,8 +43,9 @@ KINDS = {
 
 
 @pytest.mark.parametrize("setting", [False, True, HMAC_KEY])
-@pytest.mark.parametrize(("decorator", "options"), KINDS.values(), ids=KINDS)
-def test_argument_is_shown_only_without_the_setting(app, caplog, decorator, options, setting):
+@pytest.mark.parametrize("kind", KINDS)
+def test_argument_is_shown_only_in_keys_that_coord_does_not_make(app, caplog, kind, setting):
+    decorator, options = KINDS[kind]
     app.conf.coord_hash_keys = setting
     caplog.set_level(logging.DEBUG, "coord")
     client, shown = app.coord_link.client(), []
@@ -74,7 +75,8 @@ def test_argument_is_shown_only_without_the_setting(app, caplog, decorator, opti
     run(task, message)
     assert first.state == states.SUCCESS
     logged = [record.getMessage() for record in caplog.records if record.name.startswith("coord")]
-    assert (SECRET in repr([shown, logged])) == (not setting)
+    is_readable = kind in ("function", "class", "limits", "singleton with limits")
+    assert (SECRET in repr([shown, logged])) == (is_readable and not setting)
 
 
 @pytest.mark.parametrize(
@@ -128,41 +130,3 @@ def test_tasks_that_wait_go_on_after_the_setting_has_changed(app, declare, ran):
         dispatch(app)
         run_next(sync)
     assert (ran, parked(app)) == (list("abc"), 0)
-
-
-# --- warnings ---------------------------------------------------------------------------------------------------------------------
-
-
-def warnings_of(caplog):
-    found = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-    assert all("unique_on" in text and "coord_hash_keys" in text and SECRET not in text for text in found)
-    return len(found)
-
-
-@pytest.mark.parametrize("setting", [False, True])
-@pytest.mark.parametrize("kind", sorted(KINDS.keys() - {"class", "debounce", "replace"}))
-def test_key_with_a_secret_is_logged_once(app, caplog, kind, setting):
-    app.conf.coord_hash_keys = setting
-    decorator, options = KINDS[kind]
-    task = decorator(app, shared=False, **options)(connect)
-    for user in ("anna", "bob"):
-        task.delay(user, SECRET + user)
-        run_next(task)
-    assert warnings_of(caplog) == (not setting)
-
-
-@pytest.mark.parametrize("name", ["password", "secret", "token", "api_key", "page_token", "tokens"])
-def test_keyword_argument_counts_by_its_whole_name(app, caplog, name):
-    @singleton_task(app, shared=False)
-    def task(user, **more): ...
-
-    task.delay("anna", **{name: SECRET})
-    assert warnings_of(caplog) == (name not in ("page_token", "tokens"))
-
-
-@pytest.mark.parametrize("options", [{"unique_on": ("user",)}, {"key": "{user}"}, {"key": lambda user, api_key: user}])
-def test_secret_outside_of_the_key_is_not_logged(app, caplog, options):
-    task = singleton_task(app, shared=False, **options)(connect)
-    task.apply_async(("anna", SECRET), argsrepr="('anna', '***')")
-    singleton_workflow(task.s("anna", SECRET), "nightly").delay()
-    assert warnings_of(caplog) == 0

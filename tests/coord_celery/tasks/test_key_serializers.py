@@ -1,4 +1,4 @@
-"""Publisher and worker calculate the same key, with each serializer and each form of `key`, and it is that of release 0.3.0."""
+"""Publisher and worker calculate the same key, with each serializer and each form of `key`.  Readable ones are those of 0.3.0."""
 
 import base64
 import dataclasses
@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import pytest
 from celery import Celery
-from coord_celery import singleton_task
+from coord_celery import KeyArgumentError, singleton_task
 from coord_celery.definition.call_key import key_of_message
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -165,12 +165,13 @@ def test_publisher_and_old_and_new_workers_compute_the_same_key(value, by_name, 
         message = outcome(received, args, kwargs, serializer)
         for form, task in TASKS.items() if message else ():
             key = outcome(task.coord_key, *message)
-            assert key is not None or "key" in FORMS[form], "each value that can be sent has a key"
+            is_refused = form == "unique_on" and others.keys() == {"w"}  # "z" may be a misspelt "w"
+            assert key is not None or "key" in FORMS[form] or is_refused, "each value that can be sent has a key"
             if key is not None:
                 assert key_of_message(task, args, kwargs, {}, serializer) == key, (serializer, form)
             released = outcome(released_key, *message, **FORMS[form])
             is_of_one_process = "key" in FORMS[form] and released and (" at 0x" in released or has_set_with_text(message))
-            if released is not None and not is_of_one_process:
+            if released is not None and form != "all" and not is_of_one_process and not is_refused:
                 assert key == released, (serializer, form)
 
 
@@ -230,7 +231,7 @@ def test_publisher_reserves_the_same_key_that_the_worker_locks(app, serializer, 
 
 def test_ordinary_arguments_are_not_serialized_for_the_key(monkeypatch):
     monkeypatch.setattr(serialization.registry, "dumps", None)
-    assert key_of_message(TASKS["all"], (7, "größe"), {"z": None}, {}, "json") == 'x=7,y="größe",z=null'
+    assert key_of_message(TASKS["all"], (7, "größe"), {"z": None}, {}, "json") == "x=7,y=#aab08de900411ba4f77d,z=null"
 
 
 def test_unserializable_argument_raises_the_same_error_as_for_a_plain_task(app):
@@ -238,7 +239,19 @@ def test_unserializable_argument_raises_the_same_error_as_for_a_plain_task(app):
         singleton_task(app, shared=False)(body).delay(Thing(1))
 
 
-def test_call_is_sent_with_a_warning_if_its_key_cannot_be_computed_after_serialization(app, caplog):
-    task = singleton_task(app, shared=False, name="of a point", key="{x.x}")(body)
-    assert task.delay(Point(1)).id == task.delay(Point(1)).id != task.delay(Point(2)).id
-    assert caplog.text.count("cannot be calculated from the arguments as json delivers them") == 1
+@pytest.mark.parametrize("key", ["{x.x}", lambda x: x.x])
+def test_call_is_refused_if_its_key_cannot_be_computed_after_serialization(app, key):
+    with pytest.raises(KeyArgumentError, match="the arguments as the task gets them"):
+        singleton_task(app, shared=False, key=key)(body).delay(Point(1))
+
+
+def test_error_of_a_key_function_is_raised_as_it_is(app):
+    with pytest.raises(ZeroDivisionError):
+        singleton_task(app, shared=False, key=lambda x: x[0] // 0)(body).delay((1,))
+
+
+def test_publisher_without_a_decoder_can_send_only_plain_values(monkeypatch):
+    monkeypatch.setattr(serialization.registry, "loads", None)
+    assert key_of_message(TASKS["all"], (7,), {}, {}, "yaml") == "x=7"
+    with pytest.raises(KeyArgumentError, match="cannot decode yaml"):
+        key_of_message(TASKS["all"], ([7],), {}, {}, "yaml")

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 from celery import Celery, Task
-from coord_celery import LimitedTask, SingletonTask, limited_task, singleton_task
+from coord_celery import KeyArgumentError, LimitedTask, SingletonTask, limited_task, singleton_task
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -234,16 +234,27 @@ UNREADABLE = [
 
 @pytest.mark.parametrize("body", UNREADABLE)
 @pytest.mark.parametrize("options", [{"unique_on": "account"}, {"key": "{account}"}, {"key": lambda _, account: f"{account}"}])
-def test_key_argument_that_cannot_be_found_is_logged_without_merging_calls(body, options, caplog, request):
-    task = declare(body, name=request.node.name, **options)
-    assert key(task, 7) == key(task, 7) != key(task, 8)
-    assert caplog.text.count("needs the argument account, which was not found") == 1
+def test_key_argument_that_cannot_be_found_is_refused(body, options):
+    task = declare(body, **options)
+    with pytest.raises(KeyArgumentError, match=r"needs the argument account, .* delay\(account=\.\.\.\)"):
+        key(task, 7)
     assert key(task, account=7) in ("account=7", "7")
 
 
-def test_unique_on_name_that_matches_no_argument_is_logged(caplog):
-    assert key(declare(lambda account, **_: None, unique_on="acount"), 7) == "acount=null"
-    assert "a call has none of the arguments in unique_on=('acount',)" in caplog.text
+@pytest.mark.parametrize(
+    ("names", "kwargs"),
+    [("acount", {}), ("acount", {"account": 7}), (("shop", "acount"), {"account": 7})],
+    ids=["no keyword", "one name", "one of two names"],
+)
+def test_unique_on_name_that_the_call_does_not_have_is_refused(names, kwargs):
+    with pytest.raises(KeyArgumentError, match=r"unique_on names the argument acount, .* parameter acount=None"):
+        key(declare(lambda shop, **_: None, unique_on=names), 1, **kwargs)
+
+
+def test_optional_keyword_counts_as_none():
+    unread = declare(lambda shop, **_: None, unique_on=("shop", "region"))
+    read = declare(lambda shop, **others: others.get("region"), unique_on=("shop", "region"))
+    assert key(unread, 1) == key(read, 1, verbose=True) == "shop=1,region=null"
 
 
 def test_key_distinguishes_a_positional_only_argument_from_a_same_named_keyword():

@@ -2,7 +2,7 @@
 
 - `options`: the options of a task.  `rules`: what follows from them.  `limit`: `Limit`.  `declaration`: checks a task class.
 - `lazy_bodies`: refuses an `async def` function or a generator that nothing runs.
-- `call_key`: the key of a call.  `values`, `models`: how arguments become a part of it.
-- `parameters`, `wrappers`: find the arguments of a call by their names.
+- `call_key`: the key of a call.  `key_text`, `values`, `models`: how arguments become a part of it.
+- `parameters`, `wrappers`, `pass_through`: find the arguments of a call by their names.
 - `needs`: the locks, permits and rates of a call, and the queue in which it waits for them.
 """

@@ -3,9 +3,10 @@
 Rule: a key is calculated from the arguments as the worker gets them.  The publisher has the caller's objects, so it passes them
 through the serializer first.
 
-Rule: if the key needs an argument that is not found, all arguments are the key.  Otherwise different calls could share a key.
+Rule: if the key needs an argument that is not found, or whose place is a guess, the call fails with `KeyArgumentError`.  Otherwise
+different calls could share a key.  No error quotes the value of an argument.
 
-`parameters.py` finds the arguments by name, so that `f(1)` and `f(a=1)` have the same key.  `values.py` makes text of them.
+`parameters.py` finds the arguments by name, so that `f(1)` and `f(a=1)` have the same key.  `key_text.py` makes text of them.
 `hashed_keys.py` can replace that text with a digest.
 
 The tenant is part of the key of a singleton task: the calls of two tenants are never duplicates (ADR 60).  The publisher names the
@@ -14,15 +15,13 @@ message of an early release has no such header, and all workers use the same key
 """
 
 import contextlib
-import functools
+import dis
 import inspect
 import json
-import logging
 import operator
-import re
-import string
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from importlib import import_module
+from types import FunctionType
 from typing import Any, NoReturn, Protocol
 from uuid import UUID
 
@@ -30,18 +29,15 @@ from celery import Celery
 from celery.utils.imports import symbol_by_name
 from kombu import serialization
 
-from coord_celery.adapter.task import as_sent
+from coord_celery.adapter.task import Arguments, as_sent
 from coord_celery.config.setting_names import misconfigured
-from coord_celery.definition.hashed_keys import SECRET_NAMES, hashed
-from coord_celery.definition.parameters import Default, Given, Parameters, Places, Source, value_of
+from coord_celery.definition.hashed_keys import hashed
+from coord_celery.definition.key_text import GLOBAL_KEY, default_key, formatted_key, named_key, template_fields
+from coord_celery.definition.parameters import Default, Parameters, Places, Source, value_of
 from coord_celery.definition.values import text_of, without_process_details
+from coord_celery.errors import KeyArgumentError
 from coord_celery.messages.headers import MESSAGE_ID_HEADER, TENANT_HEADER
 from coord_core.system.signatures import read_signature
-
-logger = logging.getLogger("coord.celery")
-
-#: The deduplication key that all calls of a task with `unique_on=()` share.
-GLOBAL_KEY = "*"
 
 #: A function that returns the key of a call, given its arguments.
 KeyFunction = Callable[..., str | int | UUID]
@@ -56,10 +52,7 @@ _SCHEMA_APP = "tenant_schemas_celery.app"
 #: The serializers that change neither text, numbers and None, nor the order of keyword arguments.
 _EXACT_SERIALIZERS = ("json", "pickle", "msgpack")
 
-#: Finds the name of a secret in a key that `_join_arguments` has made.
-_SECRET_ARGUMENT = re.compile(rf"(?:^|,)({'|'.join(sorted(SECRET_NAMES))})=")
-
-_PASS_BY_NAME_HINT = "pass the argument by name, or give a function of the call's arguments as key"
+_PASS_BY_NAME = "pass the arguments by name, as in delay({name}=...), or give a function of the caller's arguments as key"
 
 
 class KeyInternals(Protocol):
@@ -82,10 +75,6 @@ class Keyed(Protocol):
         """The attributes of Celery's `Task`, which has no types."""
 
 
-class _NotFoundError(Exception):
-    """The key needs the argument with this name, but its place in the call is unknown."""
-
-
 class _UnknownArgument:
     """The placeholder that a key function gets for an argument that was not found.  The function may ignore it."""
 
@@ -93,9 +82,15 @@ class _UnknownArgument:
         self._name = name
 
     def raise_not_found(self, *_: Any) -> NoReturn:
-        raise _NotFoundError(self._name)
+        raise _not_found(self._name)
 
     __repr__ = __format__ = __bool__ = __eq__ = __hash__ = __getattr__ = __getitem__ = __int__ = raise_not_found
+    __add__ = __radd__ = __mod__ = __floordiv__ = __lt__ = __gt__ = __len__ = __index__ = raise_not_found
+
+
+def _not_found(name: str) -> KeyArgumentError:
+    remedy = _PASS_BY_NAME.format(name=name)
+    return KeyArgumentError(f"a key or a limit needs the argument {name}, which was not found in the call: {remedy}")
 
 
 def call_key(
@@ -105,81 +100,55 @@ def call_key(
     *,
     key: str | KeyFunction | None,
     unique_on: tuple[str, ...] | None,
-    task_name: str = "",
+    with_fields: Callable[[Any, Any], Arguments] | None = None,
 ) -> str:
-    """Return the key of one call.  `parameters` is only called if the key needs the names of arguments.
+    """Return the key of one call.  Raises `KeyArgumentError`, and what a key function raises.
 
-    Raises `TypeError` if an argument has no stable text.  In that case name the arguments that matter with `unique_on`, or give a
-    `key`.
+    `parameters` is only called if the key needs the names of arguments.  `with_fields`: for `pydantic=True` (`models.py`).
     """
-    try:
-        if key is not None:
-            return _key_of_option(key, parameters, args, kwargs)
-        if unique_on:
-            places = parameters().places(args, kwargs)
-            sources = _unique_on_arguments(places, unique_on, task_name)
-            return _join_arguments(sources, args, kwargs)
-        if unique_on is not None:
-            return GLOBAL_KEY
-    except _NotFoundError as error:
-        problem = f"its key needs the argument {error}, which was not found in a call, so all arguments are the key"
-        _warn_once(task_name, problem, remedy=_PASS_BY_NAME_HINT)
+    if key is not None:
+        return _key_of_option(key, parameters, args, kwargs, is_shared=False)
+    if unique_on == ():
+        return GLOBAL_KEY
 
     places = parameters().places(args, kwargs)
-    return _join_arguments(places.whole, args, kwargs)
+    if unique_on is None:
+        if with_fields is not None and _may_have_models((*args, *kwargs.values())):
+            args, kwargs = with_fields(args, kwargs)
+        return default_key(places.arguments, args, kwargs)
+
+    sources = _sources_of_names(places, unique_on)
+    if with_fields is not None and _may_have_models(value_of(source, args, kwargs) for source in sources.values()):
+        args, kwargs = with_fields(args, kwargs)
+    return named_key(sources, args, kwargs)
+
+
+def _may_have_models(values: Iterable[Any]) -> bool:
+    return any(isinstance(value, dict | list) for value in values)
 
 
 def limit_key(
     parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any], *, key: str | KeyFunction
 ) -> str:
-    """Return the key of a shared limit.  Raises `TypeError` if an argument is not found: other tasks would have another key."""
-    try:
-        return _key_of_option(key, parameters, args, kwargs)
-    except _NotFoundError as error:
-        raise TypeError(
-            f"the key of a limit needs the argument {error}, which was not found in the call: {_PASS_BY_NAME_HINT}"
-        ) from None
+    """Return the key of a shared limit.  It has no digests, because other programs take the same path."""
+    return _key_of_option(key, parameters, args, kwargs, is_shared=True)
 
 
 def limit_cost(
     parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any], *, cost: Callable[..., Any]
 ) -> Any:
-    """Return what the `cost` function of a limit returns.  Raises `ValueError` if an argument is not found."""
-    try:
-        return _call_function(cost, parameters, args, kwargs)
-    except _NotFoundError as error:
-        raise ValueError(f"the cost of a limit needs the argument {error}, which was not found in the call") from None
+    """Return what the `cost` function of a limit returns."""
+    return _call_function(cost, parameters, args, kwargs, is_shared=True)
 
 
 def _key_of_option(
-    key: str | KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]
+    key: str | KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any], *, is_shared: bool
 ) -> str:
     if callable(key):
-        return _key_of_function(key, parameters, args, kwargs)
-    places = parameters().places(args, kwargs)
-    values = {name: value_of(_find_argument(places, name), args, kwargs) for name in template_fields(key)}
-    return without_process_details(key.format_map(values), values.values())
-
-
-def secrets_in_key(
-    key: str, option: str | KeyFunction | None, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> Iterable[str]:
-    """Return the arguments in a key that have the name of a secret.  `option`: the `key` of the task or limit."""
-    if option is None:
-        return _SECRET_ARGUMENT.findall(key)
-    if isinstance(option, str):
-        return SECRET_NAMES & template_fields(option)
-
-    # A key function does not show which arguments it uses, so search the key for their values.
-    sources = parameters().places(args, kwargs).whole
-    names = []
-    for name in SECRET_NAMES.intersection(sources):
-        value = value_of(sources[name], args, kwargs)
-        if not isinstance(value, str) or not value:
-            continue
-        if value in key:
-            names.append(name)
-    return names
+        return _text_of_result(_call_function(key, parameters, args, kwargs, is_shared=is_shared), args, kwargs)
+    sources = _sources_of_template(parameters().places(args, kwargs), key, is_shared=is_shared)
+    values = {name: value_of(source, args, kwargs) for name, source in sources.items()}
+    return formatted_key(key, values, is_shared=is_shared)
 
 
 def stored_key(task: Keyed, key: str) -> str:
@@ -189,88 +158,125 @@ def stored_key(task: Keyed, key: str) -> str:
     return hashed(task.app, key)
 
 
-@functools.lru_cache(maxsize=1024)
-def _warn_once(task_name: str, problem: str, *, remedy: str) -> None:
-    """Log a warning, once for each task."""
-    logger.warning("Task %s: %s: %s", task_name, problem, remedy)
+def _sources_of_template(places: Places, template: str, *, is_shared: bool) -> dict[str, Source]:
+    """Return the arguments that a format string uses."""
+    sources: dict[str, Source] | None = places.known.get((template, is_shared))
+    if sources is not None:
+        return sources
+
+    sources = {}
+    for name in sorted(template_fields(template)):
+        sources[name] = _locate(places, name)
+        if sources[name] is None:
+            raise _not_found(name)
+    _refuse_guess(places, sources, is_shared=is_shared)
+    places.known[template, is_shared] = sources
+    return sources
 
 
-def _find_argument(places: Places, name: str) -> Source:
-    with contextlib.suppress(KeyError):
-        source = places.find(name)
-        if source is not None:
-            return source
-    raise _NotFoundError(name)
+def _locate(places: Places, name: str) -> Source:
+    try:
+        return places.locate(name)
+    except KeyError:
+        return None
 
 
-def _unique_on_arguments(places: Places, names: tuple[str, ...], task_name: str) -> dict[str, Source]:
-    """Return the arguments that `unique_on` names.  A keyword argument that the call does not have counts as None."""
-    sources: dict[str, Source] = {}
+def _sources_of_names(places: Places, names: tuple[str, ...]) -> dict[str, Source]:
+    """Return the arguments that `unique_on` names.  An optional member of `**kwargs` that the call does not have counts as None."""
+    sources: dict[str, Source] | None = places.known.get(names)
+    if sources is not None:
+        return sources
+
+    sources = {}
+    missing = []
     for name in names:
         try:
-            source = places.find(name)
+            source = places.locate(name)
         except KeyError:
-            continue
+            missing.append(name)
+            source = Default(None)
         if source is None:
-            raise _NotFoundError(name)
+            raise _not_found(name)
         if isinstance(source, Default) and not places.is_declared(name):
             # Leave the default out, so that the key matches that of workers that do not inspect decorators without
             # `functools.wraps`.
             source = Default(None)
         sources[name] = source
 
-    if not sources:
-        problem = f"a call has none of the arguments in unique_on={names!r}, and all such calls are duplicates of each other"
-        _warn_once(task_name, problem, remedy="check the names")
-    return {name: sources.get(name) or Default(None) for name in names}
+    for name in missing:
+        if len(missing) == len(names) or places.may_be_misspelt(name, names):
+            raise KeyArgumentError(
+                f"unique_on names the argument {name}, which the call does not have: correct the name, pass {name}=..., or add the"
+                f" parameter {name}=None to the task"
+            )
+    _refuse_guess(places, sources, is_shared=False)
+    places.known[names] = sources
+    return sources
 
 
-def _join_arguments(sources: Mapping[str, Source], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return the key that these arguments make, such as `user_id=1,mode="full"`."""
-    texts = []
-    for name, source in sources.items():
-        value = value_of(source, args, kwargs)
-        if isinstance(source, Given):
-            is_default = _is_same(value, source.default)
-            if is_default and source.of_wrapper:
-                continue  # leave the argument out, so that a call without it has the same key
-        else:
-            is_default = isinstance(source, Default)
+def _refuse_guess(places: Places, sources: Mapping[str, Source], *, is_shared: bool) -> None:
+    """Raise `KeyArgumentError` if these arguments could be others, behind a wrapper that cannot be followed.
 
-        try:
-            texts.append(f"{name}={text_of(value, objects=not is_default)}")
-        except TypeError as error:
-            if is_default:
-                continue  # a default such as a sentinel or a connection differs in each process
-            hint = "name the arguments that matter with unique_on=(...), or give key=..."
-            raise TypeError(f"argument {name!r} has no stable key ({error}): {hint}") from None
-    return ",".join(texts) or GLOBAL_KEY
+    A key that has all positional arguments tells calls apart in any order.  The path of a limit also needs their order.
+    """
+    guessed = sorted(places.guessed.intersection(sources))
+    if not guessed:
+        return
+    used: list[Source] = []
+    for source in sources.values():
+        used.extend(source if isinstance(source, tuple) else [source])
+    has_all = None not in used and all(argument in used for argument in places.positional)
+    needs_order = is_shared and len(places.positional) > 1
+    if has_all and not needs_order:
+        return
+    raise KeyArgumentError(
+        f"a key or a limit needs the argument {guessed[0]}, but coord cannot see where {places.doubtful_wrapper} passes the"
+        f" positional arguments: {_PASS_BY_NAME.format(name=guessed[0])}, such as key=lambda *args, **kwargs: args[0]"
+    )
 
 
-def _is_same(value: Any, default: Any) -> bool:
-    try:
-        return type(value) is type(default) and bool(value == default)
-    except TypeError, ValueError:  # the comparison of arrays has no truth value
-        return False
+def _refuse_guess_of_function(places: Places, function: FunctionType, *, is_shared: bool) -> None:
+    """A function with the caller's parameters needs no guess.  One with those of the body does."""
+    if not places.guessed or (function, is_shared) in places.known:
+        return
+    if not places.is_signature_of_caller(function):
+        parameters = read_signature(function).parameters
+        names = [name for name in _used_variables(function) if name in parameters]
+        _refuse_guess(places, {name: _locate(places, name) for name in names}, is_shared=is_shared)
+    places.known[function, is_shared] = True
+
+
+def _used_variables(function: FunctionType) -> set[str]:
+    names = set(function.__code__.co_cellvars)
+    for instruction in dis.get_instructions(function):
+        if "LOAD_FAST" in instruction.opname:
+            names.update(instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval])
+    return names
 
 
 def _call_function(
-    function: Callable[..., Any], parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]
+    function: Callable[..., Any],
+    parameters: Callable[[], Parameters],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    is_shared: bool,
 ) -> Any:
     if not inspect.isfunction(function):
         return function(*args, **kwargs)
-    result = _call_key_function(function, parameters().places(args, kwargs), args, kwargs)
+    places = parameters().places(args, kwargs)
+    _refuse_guess_of_function(places, function, is_shared=is_shared)
+    result = _call_key_function(function, places, args, kwargs)
     if isinstance(result, _UnknownArgument):
         result.raise_not_found()
     return result
 
 
-def _key_of_function(key: KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    result = _call_function(key, parameters, args, kwargs)
+def _text_of_result(result: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     if isinstance(result, str):
         return without_process_details(result, (*args, *kwargs.values()))
     if isinstance(result, bool) or not isinstance(result, int | UUID):
-        raise TypeError(f"the function given as key=... must return a str, an int or a UUID, not {type(result).__name__}")
+        raise KeyArgumentError(f"the function given as key=... must return a str, an int or a UUID, not {type(result).__name__}")
     return text_of(result).strip('"')
 
 
@@ -310,7 +316,7 @@ def _value_for_parameter(parameter: inspect.Parameter, places: Places, args: Seq
     """Return the value for a parameter of a key function.  The function's own default takes precedence over the task's."""
     has_default = parameter.default is not parameter.empty
     try:
-        source = places.find(parameter.name)
+        source = places.locate(parameter.name)
     except KeyError:
         if has_default:
             return parameter.default
@@ -323,60 +329,36 @@ def _value_for_parameter(parameter: inspect.Parameter, places: Places, args: Seq
     return value_of(source, args, kwargs)
 
 
-@functools.lru_cache(maxsize=1024)
-def template_fields(template: str) -> frozenset[str]:
-    """Return the argument names that a format string uses.  Raises `ValueError` if it is malformed."""
-    fields = [(field, spec) for _, field, spec, _ in string.Formatter().parse(template) if field is not None]
-    names = []
-    nested_templates = []  # as in "{price:.{digits}f}"
-    for field, spec in fields:
-        if not field or field[0].isdigit():
-            raise ValueError("name the arguments: {user_id}, not {} or {0}")
-        names.append(field.split(".")[0].split("[")[0])
-        if spec:
-            nested_templates.append(spec)
-    return frozenset(names).union(*map(template_fields, nested_templates))
-
-
 # --- The key in the publisher -----------------------------------------------------------------------------------------------------
 
 
-def warn_of_guessed_key(task: Keyed, args: Any, kwargs: Any) -> None:
-    """Warn once for each task if the key of a call, or of one of its limits, uses a guessed parameter (`parameters.py`)."""
+def check_key_arguments(task: Keyed, args: Any, kwargs: Any) -> None:
+    """Raise `KeyArgumentError` if a worker would not find the arguments for the keys of a call.  No key function is called."""
+    args = args or ()
     kwargs = kwargs or {}
-    if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):  # no positional arguments, or Celery refuses them
+    options = task.coord_options
+    if options.key is None and not options.rules.key_names and not options.limits:
+        return
+    if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):  # Celery refuses such a call
         return
     parameters = task.coord_internals.parameters(is_passed_on=False)
-    if not parameters.opaque_layers:
-        return
-    if vars(task).get("_coord_warned_of_guess"):
+    if parameters.class_changes_call:  # a worker may find the arguments in what the class passes on
         return
 
-    names = _guessed_key_names(task, parameters.places(args, kwargs))
-    if names:
-        vars(task)["_coord_warned_of_guess"] = True
-        logger.warning(
-            "Task %s: coord cannot follow one of its decorators (or its class's __call__), and has guessed the position of %s for a"
-            " key.  If the decorator adds an argument, the key is wrong: calls can be dropped as duplicates, or take the wrong"
-            " lock.  Pass the arguments by name",
-            task.name,
-            ", ".join(sorted(names)),
-        )
+    places = parameters.places(args, kwargs)
+    if options.key is None and options.rules.key_names:
+        _sources_of_names(places, options.rules.key_names)
+    _check_option(places, options.key, is_shared=False)
+    for limit in options.limits:
+        _check_option(places, limit.key, is_shared=True)
+        _check_option(places, limit.cost, is_shared=True)
 
 
-def _guessed_key_names(task: Keyed, places: Places) -> set[str]:
-    """Return the guessed parameters that the task's keys use.  A key of all arguments tells calls apart under any names."""
-    if not places.guessed:
-        return set()
-
-    options = task.coord_options
-    names = set(options.rules.key_names or ())
-    for key in (options.key, *(limit.key for limit in options.limits)):
-        if isinstance(key, str):
-            names |= template_fields(key)
-        elif inspect.isfunction(key):
-            names |= places.guessed_for(key)
-    return names.intersection(places.guessed)
+def _check_option(places: Places, option: object, *, is_shared: bool) -> None:
+    if isinstance(option, str):
+        _sources_of_template(places, option, is_shared=is_shared)
+    elif inspect.isfunction(option):
+        _refuse_guess_of_function(places, option, is_shared=is_shared)
 
 
 def _key_in_worker(task: Keyed, args: Any, kwargs: Any, serializer: str) -> str:
@@ -388,15 +370,26 @@ def _key_in_worker(task: Keyed, args: Any, kwargs: Any, serializer: str) -> str:
         return task.coord_key(args, kwargs)
 
     try:
-        return task.coord_key(*decode())
-    except Exception as error:  # noqa: BLE001 - the user's function or decoder; the worker may have one that works
-        key = task.coord_key(args, kwargs)
-        problem = (
-            f"its key cannot be calculated from the arguments as {serializer} delivers them ({type(error).__name__}),"
-            " so the task may fail in the worker"
-        )
-        _warn_once(task.name, problem, remedy="let the key use the arguments as the task gets them")
-        return key
+        received = decode()
+    except Exception as error:  # noqa: BLE001 - of the user's decoder
+        if _survives_serialization(args, kwargs):  # only the worker may be able to decrypt a message
+            return task.coord_key(args, kwargs)
+        raise KeyArgumentError(
+            f"the key of {task.name} needs the arguments as the worker gets them, but this process cannot decode {serializer}"
+            f" ({type(error).__name__}): register its decoder here, too, or pass only text, numbers and None"
+        ) from None
+
+    try:
+        return task.coord_key(*received)
+    except KeyArgumentError:
+        raise
+    except Exception as error:  # noqa: BLE001 - of the user's function
+        problem = type(error).__name__
+    task.coord_key(args, kwargs)  # an error that does not depend on the serializer is raised as it is
+    raise KeyArgumentError(
+        f"the key function of {task.name} raises {problem} for the arguments as {serializer} delivers them, so the task would fail"
+        " in the worker: let the function use the arguments as the task gets them, for example a list in place of a tuple"
+    )
 
 
 def key_of_call(task: Keyed, args: Any, kwargs: Any) -> str:

@@ -22,8 +22,9 @@ from celery.utils.time import rate
 
 from coord_celery.cluster.paths import NAME_BYTES_MAX, shared_path
 from coord_celery.config.setting_names import misconfigured
-from coord_celery.definition.call_key import KeyFunction, template_fields
+from coord_celery.definition.call_key import KeyFunction
 from coord_celery.definition.hashed_keys import hashed
+from coord_celery.definition.key_text import template_fields
 from coord_celery.errors import CoordUnavailable
 from coord_core import errors
 from coord_core.client import arguments

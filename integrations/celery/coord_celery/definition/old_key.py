@@ -11,7 +11,8 @@ from contextvars import ContextVar
 from typing import Any
 
 from coord_celery.adapter.task import as_sent
-from coord_celery.definition.call_key import GLOBAL_KEY, PassedOn, template_fields
+from coord_celery.definition.call_key import PassedOn
+from coord_celery.definition.key_text import GLOBAL_KEY, template_fields
 from coord_celery.definition.parameters import Default, Given, Places, Source, value_of
 from coord_celery.definition.values import text_of, without_process_details
 

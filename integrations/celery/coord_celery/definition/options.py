@@ -15,7 +15,8 @@ from functools import cached_property
 from typing import Any
 
 from coord_celery.cluster.paths import lock_path, permits_path
-from coord_celery.definition.call_key import KeyFunction, template_fields
+from coord_celery.definition.call_key import KeyFunction
+from coord_celery.definition.key_text import template_fields
 from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, root_of
 from coord_celery.definition.rules import Rules
 from coord_core.client import arguments

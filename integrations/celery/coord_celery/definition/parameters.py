@@ -5,11 +5,11 @@ arguments, so each argument is also followed from wrapper to wrapper (`wrappers.
 
 Rule: an argument that is not found is reported as unknown.  The caller never gets another value in its place.
 
-Rule: a call that fits the declared signature has the names of that signature, unless a wrapper's source shows them to be wrong.
-Keys depend on the names, and workers of all releases must calculate the same keys.
+Rule: a wrapper that cannot be followed may add, remove or reorder positional arguments, unless `pass_through.py` proves that it
+does not.  The parameters that this could change are reported as *guessed*.
 
-Rule: a wrapper that cannot be followed is assumed to pass the arguments on unchanged.  If the call would also fit with one more
-argument in front, such as a session, the parameters that this would change are reported as *guessed*.
+Rule: `Places.whole` and `Places.find` give the keys of release 0.9 (`old_key.py`), so their results must not change.  Today's keys
+use `Places.arguments` and `Places.locate`, which know more.
 
 Where an argument is depends only on the *shape* of a call: the number of its positional arguments, and its keywords.  So it is
 looked for once for each shape.
@@ -17,17 +17,20 @@ looked for once for each shape.
 
 import functools
 import inspect
-import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from inspect import Parameter, Signature
 from types import FunctionType, MethodType
 from typing import Any
 
+from coord_celery.definition.models import texts_of_default
+from coord_celery.definition.pass_through import method_passes_through, passes_through
+from coord_celery.definition.values import digest_of, is_secret_name
 from coord_celery.definition.wrappers import (
     Forwarding,
     Named,
     Rest,
+    Supplied,
     code_of,
     encloses_function,
     forwarding_of,
@@ -68,6 +71,22 @@ class Default:
 #: The origin of a parameter's value: an argument, a default, a tuple or dict for `*args` or `**kwargs`, or None if a wrapper
 #: supplies it.
 type Source = Given | Default | tuple[Source, ...] | dict[str, Source] | None
+
+
+#: Stands for a value that a wrapper calculates from several arguments.
+_MIXED = Given(-1)
+
+
+@dataclass(frozen=True, slots=True)
+class Argument:
+    """An argument of the call, or all those in `*args`, as a part of the default key."""
+
+    name: str
+    source: Source
+    is_secret: bool
+    #: The value with which the call is the same as without the argument, and the texts that it had when the task was first used.
+    default: Any
+    default_texts: frozenset[str]
 
 
 def value_of(source: Source, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -153,11 +172,26 @@ class _Layer:
     is_method: bool
     #: Whether the function is behind a decorator without `functools.wraps`.
     is_hidden: bool
+    #: Whether it is known where the positional arguments go.  For the body: whether its signature is its own.
+    is_certain: bool
 
     @property
-    def is_opaque(self) -> bool:
-        """Whether this is a wrapper whose positional arguments cannot be followed."""
-        return self.forwarding is not None and self.forwarding.positional is None
+    def changes_call(self) -> bool:
+        """Whether this wrapper may pass on other arguments than it gets."""
+        forwarding = self.forwarding
+        if forwarding is None:
+            return False
+        has_same_positions = self.is_certain and forwarding.positional in (None, (Rest(),))
+        return not has_same_positions or bool(forwarding.keywords or forwarding.removed)
+
+    def may_supply(self) -> set[str]:
+        """Return the keywords that this wrapper may set or read if the call has none."""
+        if self.forwarding is None:
+            return set()
+        names = {*self.forwarding.keywords, *self.forwarding.removed}
+        if self.forwarding.hides_keywords and inspect.isfunction(self.function):
+            names |= texts_of(self.function)
+        return names
 
 
 def _signature_of(function: Any) -> Signature:
@@ -165,9 +199,6 @@ def _signature_of(function: Any) -> Signature:
         return read_signature(function)
     except TypeError, ValueError:  # some C functions have no signature
         return _ANY_SIGNATURE
-
-
-_cached_signature_of = functools.lru_cache(maxsize=1024)(_signature_of)
 
 
 def _own_signature(wrapper: Any) -> Signature:
@@ -190,7 +221,7 @@ def _is_transparent(function: Any) -> bool:
     return package in _TRANSPARENT_PACKAGES
 
 
-def _class_layers(task_classes: Iterable[type]) -> list[_Layer]:
+def _class_layers(task_classes: Sequence[type]) -> list[_Layer]:
     """Return the methods `__call__` that a call passes through before it reaches the method `run`."""
     layers = []
     for task_class in task_classes:
@@ -198,8 +229,11 @@ def _class_layers(task_classes: Iterable[type]) -> list[_Layer]:
         if not inspect.isfunction(method):
             continue
         method = inspect.unwrap(method)
-        if inspect.isfunction(method) and not _is_transparent(method):
-            layers.append(_Layer(method, _own_signature(method), forwarding_of_method(method), is_method=True, is_hidden=False))
+        if not inspect.isfunction(method) or _is_transparent(method):
+            continue
+        forwarding = forwarding_of_method(method)
+        is_certain = _is_understood(forwarding) or method_passes_through(method, task_classes[0])
+        layers.append(_Layer(method, _own_signature(method), forwarding, is_method=True, is_hidden=False, is_certain=is_certain))
     return layers
 
 
@@ -221,16 +255,27 @@ def _decorator_layers(function: Any) -> list[_Layer]:
 
         forwarding = forwarding_of(function)
         if forwarding is None or _counts_as_body(function, forwarding):
-            layers.append(_Layer(function, _signature_of(function), forwarding=None, is_method=is_method, is_hidden=is_hidden))
+            is_certain = forwarding is None or _has_own_signature(function) or passes_through(function, forwarding.target)
+            layers.append(_Layer(function, _signature_of(function), None, is_method, is_hidden, is_certain))
             break
 
         code = code_of(function)
-        layers.append(_Layer(code, _own_signature(function), forwarding, is_method=is_method, is_hidden=is_hidden))
+        is_certain = _is_understood(forwarding) or passes_through(function, forwarding.target)
+        layers.append(_Layer(code, _own_signature(function), forwarding, is_method, is_hidden, is_certain))
         if wrapped is None and code is not None:
             is_hidden = True
         is_method = False
         function = forwarding.target
     return layers
+
+
+def _is_understood(forwarding: Forwarding) -> bool:
+    return forwarding.positional is not None and not forwarding.is_doubtful
+
+
+def _has_own_signature(wrapper: Any) -> bool:
+    """Return False if `functools.wraps` has copied the wrapper's `__signature__` from its function."""
+    return wrapper.__signature__ is not getattr(getattr(wrapper, "__wrapped__", None), "__signature__", None)
 
 
 def _counts_as_body(wrapper: Any, forwarding: Forwarding) -> bool:
@@ -241,10 +286,10 @@ def _counts_as_body(wrapper: Any, forwarding: Forwarding) -> bool:
 class _ArgumentTrace:
     """Follows the arguments of one shape of call through all layers.
 
-    `adding`: the opaque layers that are assumed to pass an argument of their own first.
+    `is_thorough`: also use the proofs of `pass_through.py`, and follow the values that wrappers calculate from an argument.
     """
 
-    def __init__(self, layers: list[_Layer], args: list[Source], kwargs: dict[str, Source], adding: Sequence[_Layer] = ()) -> None:
+    def __init__(self, layers: list[_Layer], args: list[Source], kwargs: dict[str, Source], *, is_thorough: bool) -> None:
         #: The call's arguments, by each parameter name that the task's body or one of its wrappers has for them.
         self.given: dict[str, Given] = {}
         #: The defaults of the parameters that got no argument; None if a parameter's value is unknown.
@@ -255,16 +300,26 @@ class _ArgumentTrace:
         self.is_exact = True
         #: Whether a wrapper may have passed an argument on in a way that could not be traced.
         self.has_untraced = False
-        #: Whether the positional arguments fit all layers behind an opaque one.
-        self.fits = True
+        #: The parameters whose values a wrapper calculates from several arguments.
+        self.mixed: set[str] = set()
+        #: The parameters that would get another value if a wrapper moved the positional arguments.
+        self.guessed: set[str] = set()
+        #: The default that takes the place of each argument in a call without it; `Parameter.empty` if none is known.
+        self.defaults: dict[Given, Any] = {}
+        #: The arguments for which some layer has the name of a secret.
+        self.secrets: set[Given] = set()
+        #: Whether a wrapper so far may have moved the positional arguments.
+        self.may_have_moved = False
+        self._supplied: set[str] = set()
 
         hides_keywords = False
         for layer in layers:
+            if layer.forwarding is None and not layer.is_certain and any(args):
+                self.may_have_moved = True
             self_args: list[Source] = [None] if layer.is_method else []
             bound = _Binding(layer.signature, self_args + args, kwargs)
             if not self.is_exact and not bound.positions_fit:
                 # An earlier wrapper has changed the positional arguments in an unknown way, so follow only the keywords.
-                self.fits = False
                 if any(args):
                     self.has_untraced = True
                 bound = _Binding(layer.signature, self_args, kwargs)
@@ -277,23 +332,26 @@ class _ArgumentTrace:
 
             if forwarding.hides_keywords:
                 hides_keywords = True
+            if not layer.is_certain and any(args):
+                self.may_have_moved = True
+            self._supplied |= layer.may_supply()
             if forwarding.positional is not None:
-                args, kwargs = _forwarded_arguments(forwarding, bound)
+                args, kwargs = _forwarded_arguments(forwarding, bound, is_thorough=is_thorough)
                 continue
 
             # The wrapper's call is not understood.  Try the next layer with the same arguments.
-            self.is_exact = False
+            if not is_thorough or not layer.is_certain:
+                self.is_exact = False
             if forwarding.target is not None:
                 args = self_args + args
-            if layer in adding:
-                args = [None, *args]
-
-    def arguments_of(self, name: str) -> list[Given]:
-        """Return the arguments of the call that a parameter gets."""
-        return _arguments_in(self.given.get(name, self.of_body.get(name)))
 
     def _record_arguments(self, bound: _Binding, layer: _Layer) -> None:
         for name, source in bound.named.items():
+            if source == _MIXED:
+                self.mixed.add(name)
+                self.others[name] = None
+                continue
+            self._record_doubts(name, source, layer)
             match source:
                 case Given() if layer.is_hidden:
                     self.given.setdefault(name, source)
@@ -303,6 +361,27 @@ class _ArgumentTrace:
                     self.others.setdefault(name, source)
                 case None:
                     self.others[name] = None
+
+    def _record_doubts(self, name: str, source: Source, layer: _Layer) -> None:
+        """Record what the default key, and the check for a guess, need to know about one parameter."""
+        parameter = layer.signature.parameters.get(name)
+        is_by_name = isinstance(source, Given) and isinstance(source.place, str)
+        takes_position = parameter is not None and parameter.kind is not Parameter.KEYWORD_ONLY and not is_by_name
+        is_guess = self.may_have_moved and takes_position
+        if is_guess and not self._is_known_as(name, source):
+            self.guessed.add(name)
+
+        if is_secret_name(name):
+            self.secrets.update(_arguments_in(source))
+        if isinstance(source, Given) and parameter is not None:
+            has_unknown_default = is_guess or name in self._supplied
+            self.defaults.setdefault(source, Parameter.empty if has_unknown_default else source.default)
+
+    def _is_known_as(self, name: str, source: Source) -> bool:
+        """Return whether an earlier wrapper has a parameter with this name and this origin."""
+        if isinstance(source, Default):
+            return isinstance(self.others.get(name), Default)
+        return source is not None and self.given.get(name) == source
 
     def _record_body(self, bound: _Binding, layer: _Layer, *, args_count: int, hides_keywords: bool) -> None:
         """Record the arguments of the body.  If some are left over, a wrapper may pass them on under other names."""
@@ -318,7 +397,7 @@ class _ArgumentTrace:
 def _arguments_in(source: Source) -> list[Given]:
     """Return the arguments of the call that are in the value of a named parameter, or of `*args`."""
     members = source if isinstance(source, tuple) else (source,)
-    return [member for member in members if isinstance(member, Given)]
+    return [member for member in members if isinstance(member, Given) and member != _MIXED]
 
 
 def _may_be_wrapper(layer: _Layer, named_count: int) -> bool:
@@ -331,7 +410,7 @@ def _may_be_wrapper(layer: _Layer, named_count: int) -> bool:
     return inspect.isfunction(layer.function) and encloses_function(layer.function)
 
 
-def _forwarded_arguments(forwarding: Forwarding, bound: _Binding) -> tuple[list[Source], dict[str, Source]]:
+def _forwarded_arguments(forwarding: Forwarding, bound: _Binding, *, is_thorough: bool) -> tuple[list[Source], dict[str, Source]]:
     """Return the arguments that a wrapper passes on."""
     args: list[Source] = []
     for passed in forwarding.positional or ():
@@ -340,17 +419,34 @@ def _forwarded_arguments(forwarding: Forwarding, bound: _Binding) -> tuple[list[
         elif isinstance(passed, Named):
             args.append(bound.named.get(passed.name))
         else:
-            args.append(None)
+            args.append(_origin_of(passed, bound) if is_thorough else None)
 
     kwargs: dict[str, Source] = {}
     if forwarding.passes_keywords:
         kwargs = {name: source for name, source in bound.keywords.items() if name not in forwarding.removed}
     for name, passed in forwarding.keywords.items():
         if not isinstance(passed, Named):
-            kwargs.setdefault(name, None)
+            kwargs.setdefault(name, _origin_of(passed, bound) if is_thorough else None)
         elif passed.name in bound.named:
             kwargs.setdefault(name, bound.named[passed.name])
     return args, kwargs
+
+
+def _origin_of(supplied: Supplied, bound: _Binding) -> Source:
+    """Return the one argument from which a wrapper calculates a value; `_MIXED` if there may be several, and None for none."""
+    sources: list[Source] = []
+    for origin in supplied.inputs:
+        if isinstance(origin, Rest):
+            return _MIXED
+        if isinstance(origin, int):
+            sources.extend(bound.rest[origin : origin + 1])
+        else:
+            sources.append(bound.named.get(origin))
+
+    arguments = {source for source in sources if isinstance(source, Given)}
+    if len(arguments) > 1:
+        return _MIXED
+    return next(iter(arguments), None)
 
 
 class Places:
@@ -359,60 +455,88 @@ class Places:
     def __init__(self, parameters: Parameters, count: int, keywords: tuple[str, ...]) -> None:
         args: list[Source] = [Given(index) for index in range(count)]
         kwargs: dict[str, Source] = {name: Given(name) for name in keywords}
+        self._parameters = parameters
+        self._call = args, kwargs
         self._declared = _Binding(parameters.declared, args, kwargs)
-        self._trace = _ArgumentTrace(parameters.layers, args, kwargs)
-        #: All arguments of the call by name, including the default values of the task function.
-        self.whole = self._declared.named
-        if not self._declared.fits:
-            self.whole = self._name_traced_arguments([*args, *kwargs.values()])
+        self._trace = _ArgumentTrace(parameters.layers, args, kwargs, is_thorough=True)
+        #: The arguments that are given by position.
+        self.positional = tuple(args)
+        #: The parameters whose place is a guess.
+        self.guessed = self._trace.guessed
         #: The index and name of each declared parameter that does not get the caller's argument at that index, because a wrapper
         #: passes it another argument.
         self.moved = self._moved_parameters()
-        self._call = args, kwargs
-        #: The guessed parameters, each with the arguments that it gets if the guess is wrong.
-        self.guessed = self._guessed_parameters(parameters)
+        #: What `call_key.py` has worked out for calls of this shape.
+        self.known: dict[Any, Any] = {}
 
-    def _guessed_parameters(self, parameters: Parameters) -> dict[str, list[Given]]:
-        guessed: dict[str, list[Given]] = {}
-        opaque = parameters.opaque_layers
-        for start, end in itertools.combinations(range(len(opaque) + 1), 2):
-            shifted = _ArgumentTrace(parameters.layers, *self._call, adding=opaque[start:end])
-            if not shifted.fits:
-                continue
-            for name in (*self._trace.given, *shifted.given, *shifted.of_body):
-                arguments = shifted.arguments_of(name)
-                if arguments != self._trace.arguments_of(name) and self._is_found(name):
-                    guessed[name] = guessed.get(name) or arguments
-        return guessed
+    @functools.cached_property
+    def _plain_trace(self) -> _ArgumentTrace:
+        return _ArgumentTrace(self._parameters.layers, *self._call, is_thorough=False)
 
-    def _is_found(self, name: str) -> bool:
-        try:
-            return self.find(name) is not None
-        except KeyError:
+    @functools.cached_property
+    def whole(self) -> dict[str, Source]:
+        """All arguments of the call by name, including the default values of the task function."""
+        if self._declared.fits:
+            return self._declared.named
+        return self._name_traced_arguments(self._plain_trace)
+
+    @functools.cached_property
+    def arguments(self) -> list[Argument]:
+        """The parts of the default key.  Each argument of the call is in one of them."""
+        sources = self._declared.named
+        if not self._declared.fits or self._has_renamed_argument():
+            sources = self._name_traced_arguments(self._trace)
+        return [self._argument(name, source) for name, source in sources.items() if _arguments_in(source)]
+
+    def _has_renamed_argument(self) -> bool:
+        """Return whether a parameter of the body gets other arguments than the declared signature says."""
+        for name, source in self._trace.of_body.items():
+            arguments = _arguments_in(source)
+            if arguments and arguments != _arguments_in(self._declared.named.get(name)):
+                return True
+        return False
+
+    def _argument(self, name: str, source: Source) -> Argument:
+        trace = self._trace
+        members = _arguments_in(source)
+        place = members[0].place
+        may_be_secret = isinstance(place, int) and trace.may_have_moved and self._parameters.has_secret
+        is_secret = may_be_secret or is_secret_name(f"{name} {place}") or not trace.secrets.isdisjoint(members)
+        if not isinstance(source, Given):
+            return Argument(name, tuple(members), is_secret, Parameter.empty, frozenset())
+
+        if isinstance(place, str) and not place.isidentifier():  # `**kwargs` accepts any text as a name, also `a=1,b`
+            name = digest_of(place)
+        default = trace.defaults.get(source, Parameter.empty)
+        return Argument(name, source, is_secret, default, self._parameters.texts_of(default))
+
+    def is_signature_of_caller(self, function: FunctionType) -> bool:
+        """Return whether a key function accepts the call, and has no parameter at its place in the declared signature."""
+        own = function.__code__.co_varnames[: function.__code__.co_argcount]
+        if any(name == declared for name, declared in zip(own, self._parameters.declared.parameters, strict=False)):
             return False
+        return _Binding(_signature_of(function), *self._call).fits
 
-    def guessed_for(self, key_function: FunctionType) -> set[str]:
-        """Return the parameters of a key function that get the wrong argument if the guess is wrong."""
-        bound = _Binding(_cached_signature_of(key_function), *self._call)
-        names = self.guessed.keys() & bound.named.keys()
-        if not bound.fits:  # the function gets its arguments by name
-            return names
-
-        # The function gets the call as it is, which is right if it has the caller's parameters and not the body's.
-        return {name for name in names if not set(self.guessed[name]).issubset(_arguments_in(bound.named[name]))}
+    @property
+    def doubtful_wrapper(self) -> str:
+        """The name of the first wrapper that may move arguments, for an error."""
+        function = next(layer.function for layer in self._parameters.layers if not layer.is_certain)
+        if not inspect.isfunction(function):
+            return "a decorator of the task"
+        return f"{function.__globals__.get('__name__')}.{function.__code__.co_qualname}"
 
     def _moved_parameters(self) -> set[tuple[int, str]]:
         moved = set()
         for name, source in self._declared.named.items():
             if not isinstance(source, Given) or not isinstance(source.place, int):
                 continue
-            if self._trace.given.get(name, source) != source:
+            if self._trace.given.get(name) != source:
                 moved.add((source.place, name))
         return moved
 
-    def _name_traced_arguments(self, arguments: list[Source]) -> dict[str, Source]:
+    def _name_traced_arguments(self, trace: _ArgumentTrace) -> dict[str, Source]:
         """Name the arguments of a call that does not fit the declared signature: first the body's, then the wrappers'."""
-        of_body = {name: source for name, source in self._trace.of_body.items() if source is not None}
+        of_body = {name: source for name, source in trace.of_body.items() if source not in (None, _MIXED)}
         passed_to_body: list[Source] = []
         for body_source in of_body.values():
             if isinstance(body_source, tuple):
@@ -420,9 +544,10 @@ class Places:
             else:
                 passed_to_body.append(body_source)
 
-        parameters = {source: (name, source.default) for name, source in self._trace.given.items()}
+        args, kwargs = self._call
+        parameters = {source: (name, source.default) for name, source in trace.given.items()}
         of_wrappers: dict[str, Source] = {}
-        for source in arguments:
+        for source in (*args, *kwargs.values()):
             if not isinstance(source, Given) or source in passed_to_body:
                 continue
             name, default = parameters.get(source, (str(source.place), Parameter.empty))
@@ -431,15 +556,30 @@ class Places:
             of_wrappers[name] = Given(source.place, default, of_wrapper=True)
         return of_body | dict(sorted(of_wrappers.items()))
 
-    def find(self, name: str) -> Source:
+    def locate(self, name: str) -> Source:
         """Return where the argument is, or None if that is unknown.  Raises `KeyError` if the call surely has none."""
-        declared = self._declared
         trace = self._trace
+        if name in trace.given:
+            return trace.given[name]
+        in_body = trace.of_body.get(name)
+        if name in trace.mixed or (isinstance(in_body, tuple) and _MIXED in in_body):
+            return None
+
+        source = self._find(name, trace)
+        is_only_declared = isinstance(source, Given) and isinstance(source.place, int)
+        return None if is_only_declared else source
+
+    def find(self, name: str) -> Source:
+        """Like `locate`, but believe the declared signature unless the source of a wrapper contradicts it."""
+        return self._find(name, self._plain_trace)
+
+    def _find(self, name: str, trace: _ArgumentTrace) -> Source:
+        declared = self._declared
         if name in trace.given:
             return trace.given[name]
         if name == declared.keywords_name and declared.keywords:
             return dict(sorted(declared.keywords.items()))
-        if self._is_as_declared(name):
+        if self._is_as_declared(name, trace):
             return declared.named[name]
 
         if trace.has_untraced:
@@ -448,7 +588,7 @@ class Places:
             return trace.of_body.get(name)
         return trace.others[name]
 
-    def _is_as_declared(self, name: str) -> bool:
+    def _is_as_declared(self, name: str, trace: _ArgumentTrace) -> bool:
         """Return whether the declared signature gives this parameter a value, and the trace does not contradict it."""
         if not self._declared.fits or name not in self._declared.named:
             return False
@@ -456,13 +596,19 @@ class Places:
         if not isinstance(source, Given):
             return True
 
-        goes_to_other_parameter = source in self._trace.of_body.values()
-        gets_default = self._trace.others.get(name) is not None
+        goes_to_other_parameter = source in trace.of_body.values()
+        gets_default = trace.others.get(name) is not None
         return not goes_to_other_parameter and not gets_default
 
     def is_declared(self, name: str) -> bool:
         """Return False for a name that the declared signature would only accept in `**kwargs`."""
         return name in self._declared.named or self._declared.keywords_name is None
+
+    def may_be_misspelt(self, name: str, others: Iterable[str]) -> bool:
+        """Return whether a name that the call lacks may mean one of its keywords.  `others`: the other names in the key."""
+        _, kwargs = self._call
+        unused_keywords = set(kwargs).difference(others, self._parameters.declared.parameters)
+        return bool(unused_keywords) and name not in self._parameters.mentioned_names
 
 
 class Parameters:
@@ -471,16 +617,33 @@ class Parameters:
     `body`: the method `run`, bound to a task.  `kinds`: the task's classes, in the order of their methods `__call__`.
     """
 
-    def __init__(self, body: Callable[..., Any], kinds: Iterable[type] = ()) -> None:
+    def __init__(self, body: Callable[..., Any], kinds: Sequence[type] = ()) -> None:
         self.declared = _signature_of(body)
+        class_layers = _class_layers(kinds)
         #: The functions that a call passes through, the body last.
-        self.layers = _class_layers(kinds) + _decorator_layers(body)
-        self.opaque_layers = [layer for layer in self.layers if layer.is_opaque]
+        self.layers = class_layers + _decorator_layers(body)
+        #: Whether the `__call__` of a task class may pass on other arguments than the message has.
+        self.class_changes_call = any(layer.changes_call for layer in class_layers)
+
+        parameters = [parameter for layer in self.layers for parameter in layer.signature.parameters.values()]
+        #: Whether any parameter is named like a secret.
+        self.has_secret = any(is_secret_name(parameter.name) for parameter in parameters)
+        # The texts are made now, because a run may change a default that is a list or a dict.
+        self._default_texts = {id(parameter.default): texts_of_default(parameter.default) for parameter in parameters}
         self._places = functools.lru_cache(_SHAPES_MAX)(functools.partial(Places, self))
 
     def places(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Places:
         """Return where the arguments of this call are."""
         return self._places(len(args), tuple(kwargs))
+
+    def texts_of(self, default: Any) -> frozenset[str]:
+        """Return the texts of the arguments that equal the default of a parameter."""
+        return self._default_texts.get(id(default), frozenset())
+
+    @functools.cached_property
+    def mentioned_names(self) -> set[str]:
+        """The strings in the code of the body and its wrappers, as in `kwargs.get("region")`."""
+        return {text for layer in self.layers if inspect.isfunction(layer.function) for text in texts_of(layer.function)}
 
     def accepted(self, wanted: Iterable[str]) -> dict[str, Parameter]:
         """Return the declared parameters, and those of the `wanted` names that a wrapper has or reads from its `**kwargs`."""

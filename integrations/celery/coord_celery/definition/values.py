@@ -8,7 +8,9 @@ It is never `repr`, which may have an address, or a set in the order of one proc
 import base64
 import copyreg
 import enum
+import hashlib
 import json
+import re
 from collections.abc import Iterable, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -20,26 +22,41 @@ from uuid import UUID
 from kombu.utils.json import JSONEncoder
 
 #: The encoder is created once, because `json.dumps` creates a new one for each call with options.
-_encode = json.JSONEncoder(sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode
+encode = json.JSONEncoder(sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode
 
 #: Maximum number of non-JSON objects in a value.  An object counts once for each path that leads to it.
 OBJECTS_MAX = 100_000
 
 _PICKLE_PROTOCOL = 4
 
+#: Hexadecimal digits of a digest.  Among a million values at a time, two share these 80 bits with a chance below 1 in 10 ** 12.
+_DIGEST_LENGTH = 20
+
+_SECRET_NAME = re.compile(r"password|secret|token|api[_-]?key")
+
 
 def text_of(value: Any, *, objects: bool = True) -> str:
     """Return the text of a value.  Raises `TypeError` if it has none.  `objects`: whether it may contain non-JSON objects."""
     if type(value) in (int, str):
-        return _encode(value)
-    return _encode(_Converter(objects=objects).plain(value))
+        return encode(value)
+    return encode(Converter(objects=objects).plain(value))
+
+
+def digest_of(text: str) -> str:
+    """Return what stands for a text in a key.  It never changes, because workers of all releases must take the same lock."""
+    return "#" + hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:_DIGEST_LENGTH]
+
+
+def is_secret_name(name: str) -> bool:
+    """Return whether an argument, a field or a member with this name is taken for a secret."""
+    return _SECRET_NAME.search(name.lower()) is not None
 
 
 def without_process_details(key: str, values: Iterable[Any]) -> str:
     """Return a key that was formatted from these values, without their addresses, and with their sets in order."""
     if "0x" not in key and "{" not in key:
         return key
-    converter = _Converter(objects=True)
+    converter = Converter(objects=True)
     for value in values:
         try:
             converter.plain(value)
@@ -70,7 +87,7 @@ def _has_fixed_hash(value: Any) -> bool:
     return isinstance(value, Number | UUID)
 
 
-class _Converter:
+class Converter:
     """Converts values to the types of JSON."""
 
     def __init__(self, *, objects: bool) -> None:

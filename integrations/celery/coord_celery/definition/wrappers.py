@@ -13,11 +13,11 @@ import inspect
 import linecache
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import CodeType, FunctionType
 from typing import Any
 
-_Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 #: The target of a call, and its positional arguments.
 type _Call = tuple[Any, list[ast.expr]]
@@ -39,8 +39,16 @@ class Rest:
     start: int = 0
 
 
-#: An argument that the wrapper passes on.  None: the wrapper supplies the value itself.
-type Passed = Named | None
+@dataclass(frozen=True)
+class Supplied:
+    """A value that the wrapper supplies, or calculates in another way than `Named`."""
+
+    #: The names of the arguments from which it is calculated, their indexes in `*args`, and `Rest()` for all of them.
+    inputs: frozenset[str | int | Rest] = field(default=frozenset(), compare=False)
+
+
+#: An argument that the wrapper passes on.
+type Passed = Named | Supplied
 
 
 @dataclass(frozen=True)
@@ -59,14 +67,16 @@ class Forwarding:
     passes_keywords: bool = True
     #: Whether the wrapper may also set keyword arguments that are not in `keywords`.
     hides_keywords: bool = True
+    #: Whether `positional` may be wrong, because the wrapper may change a list of arguments, or has a second `*args`.
+    is_doubtful: bool = False
 
 
 def forwarding_of(wrapper: Any) -> Forwarding | None:
     """Return what a function or another callable passes on; None if it is no wrapper."""
     wrapped = getattr(wrapper, "__wrapped__", None)
     if isinstance(wrapper, functools.partial):
-        positional = (*(None for _ in wrapper.args), Rest())
-        return Forwarding(wrapper.func, positional, dict.fromkeys(wrapper.keywords), hides_keywords=False)
+        positional: tuple[Passed | Rest, ...] = (*(Supplied() for _ in wrapper.args), Rest())
+        return Forwarding(wrapper.func, positional, dict.fromkeys(wrapper.keywords, Supplied()), hides_keywords=False)
 
     function = code_of(wrapper)
     forwarding = None
@@ -135,7 +145,7 @@ def _wrapped_call(wrapper: Any, function: FunctionType, call: ast.Call) -> _Call
     wrapped = getattr(wrapper, "__wrapped__", None)
     match call.func:
         case ast.Name(name) if wrapped is not None or name in function.__code__.co_freevars:
-            target = _outer_variable(function, name)
+            target = outer_variable(function, name)
         case ast.Attribute(ast.Name(name), attribute) if wrapper is not function and name == function.__code__.co_varnames[0]:
             target = inspect.getattr_static(wrapper, attribute, None)
         case _:
@@ -174,7 +184,7 @@ def _read_forwarding(
 
     `variadic`: the parameters with the call's arguments, if they are not `*args` and `**kwargs`.
     """
-    definition = _find_function_ast(function)
+    definition = definition_of(function)
     if definition is None:
         return None
 
@@ -193,7 +203,9 @@ def _read_forwarding(
     for other in forwardings[1:]:
         if other.target is not first.target or other.positional != first.positional:
             return None
-    return max(forwardings, key=lambda forwarding: len(forwarding.keywords))
+    forwarding = max(forwardings, key=lambda forwarding: len(forwarding.keywords))
+    inputs = {tuple(getattr(passed, "inputs", None) for passed in each.positional or ()) for each in forwardings}
+    return replace(forwarding, is_doubtful=len(inputs) > 1 or any(each.is_doubtful for each in forwardings))
 
 
 def texts_of(function: FunctionType) -> set[str]:
@@ -201,7 +213,7 @@ def texts_of(function: FunctionType) -> set[str]:
     code = function.__code__
     values = list(code.co_consts)
     for name in (*code.co_freevars, *code.co_names):
-        values.append(_outer_variable(function, name))
+        values.append(outer_variable(function, name))
 
     members: list[Any] = []
     for value in values:
@@ -212,10 +224,10 @@ def texts_of(function: FunctionType) -> set[str]:
 
 def encloses_function(function: FunctionType) -> bool:
     """Return whether a function uses another one from an enclosing function, as the wrapper of a decorator does."""
-    return any(inspect.isfunction(_outer_variable(function, name)) for name in function.__code__.co_freevars)
+    return any(inspect.isfunction(outer_variable(function, name)) for name in function.__code__.co_freevars)
 
 
-def _outer_variable(function: FunctionType, name: str) -> Any:
+def outer_variable(function: FunctionType, name: str) -> Any:
     """Return the value of a variable from outside of the function; None if there is none."""
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     if name not in cells:
@@ -226,27 +238,27 @@ def _outer_variable(function: FunctionType, name: str) -> Any:
         return None
 
 
-def _find_function_ast(function: FunctionType) -> _Definition | None:
+def definition_of(function: FunctionType) -> Definition | None:
     linecache.lazycache(function.__code__.co_filename, function.__globals__)
     return _definition_of_code(function.__code__, function.__code__.co_filename)
 
 
 @functools.lru_cache(maxsize=1024)
-def _definition_of_code(code: CodeType, file: str) -> _Definition | None:
+def _definition_of_code(code: CodeType, file: str) -> Definition | None:
     """Return the source of a function; None if there is none, or if it is ambiguous."""
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
     except SyntaxError, ValueError:
         return None
 
-    definitions = [node for node in ast.walk(tree) if isinstance(node, _Definition)]
+    definitions = [node for node in ast.walk(tree) if isinstance(node, Definition)]
     matches = [definition for definition in definitions if _is_source_of(definition, code)]
     if len(matches) != 1:
         return None
     return matches[0]
 
 
-def _is_source_of(definition: _Definition, code: CodeType) -> bool:
+def _is_source_of(definition: Definition, code: CodeType) -> bool:
     """Return whether a definition has the first line, the name and the parameters of this code."""
     first_line = definition.lineno
     if decorators := getattr(definition, "decorator_list", None):
@@ -261,7 +273,7 @@ def _is_source_of(definition: _Definition, code: CodeType) -> bool:
     return _parameter_names(definition) == set(code.co_varnames[:parameter_count])
 
 
-def _parameter_names(definition: _Definition) -> set[str]:
+def _parameter_names(definition: Definition) -> set[str]:
     return {node.arg for node in ast.iter_child_nodes(definition.args) if isinstance(node, ast.arg)}
 
 
@@ -275,7 +287,7 @@ def _unconditional_statements(statements: Any) -> Iterator[ast.stmt]:
             yield from _unconditional_statements(statement.body)
 
 
-def _unconditional_assignments(definition: _Definition) -> dict[str, ast.expr]:
+def _unconditional_assignments(definition: Definition) -> dict[str, ast.expr]:
     """Return the expression that each call assigns to a variable, by the variable's name."""
     values: dict[str, ast.expr] = {}
     for statement in _unconditional_statements(definition.body):
@@ -288,13 +300,48 @@ def _unconditional_assignments(definition: _Definition) -> dict[str, ast.expr]:
     return values
 
 
+def bindings_of(definition: Definition) -> dict[str, list[ast.expr | None]]:
+    """Return all expressions that a function assigns to each variable; None for a value that has no expression."""
+    expressions: dict[ast.AST, ast.expr] = {}
+    for node in ast.walk(definition):
+        match node:
+            case ast.Assign(targets, value):
+                for target in targets:
+                    expressions.update(_unpacked(target, value))
+            case ast.AnnAssign(target, _, ast.expr() as value) | ast.NamedExpr(target, value):
+                expressions[target] = value
+            case ast.withitem(value, ast.Name() as variable):
+                expressions[variable] = value
+
+    own_parameters = list(ast.iter_child_nodes(definition.args))
+    bindings: dict[str, list[ast.expr | None]] = {}
+    for node in ast.walk(definition):
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            bindings.setdefault(node.id, []).append(expressions.get(node))
+        elif isinstance(node, ast.arg) and node not in own_parameters:  # of an inner function
+            bindings.setdefault(node.arg, []).append(None)
+    return bindings
+
+
+def _unpacked(target: ast.expr, value: ast.expr) -> Iterator[tuple[ast.AST, ast.expr]]:
+    """Read `first, second, *rest = value` as `first = value[0]` and `second = value[1]`."""
+    if not isinstance(target, ast.Tuple | ast.List):
+        yield target, value
+        return
+    for index, member in enumerate(target.elts):
+        if isinstance(member, ast.Starred):
+            return
+        yield member, ast.Subscript(value, ast.Constant(index), ast.Load())
+
+
 class _WrapperReader:
     """Reads the source of one wrapper."""
 
-    def __init__(self, function: FunctionType, definition: _Definition, variadic: tuple[str, str] | None) -> None:
+    def __init__(self, function: FunctionType, definition: Definition, variadic: tuple[str, str] | None) -> None:
         self._function = function
         self._nodes = list(ast.walk(definition))
         self._parameters = _parameter_names(definition)
+        self._bindings = bindings_of(definition)
 
         #: The names of the wrapper's `*args` and `**kwargs`.
         self._args: str | None = getattr(definition.args.vararg, "arg", None)
@@ -347,7 +394,31 @@ class _WrapperReader:
             removed=frozenset(removed),
             passes_keywords=bool(unpacked),
             hides_keywords=has_unknown_use or unpacks_other_dict,
+            is_doubtful=any(self._may_change(node.value) for node in args if isinstance(node, ast.Starred)),
         )
+
+    def _may_change(self, unpacked: ast.expr, seen: tuple[str, ...] = ()) -> bool:
+        """Return whether an expression behind `*` may have other members than its source shows."""
+        for name in {node.id for node in ast.walk(unpacked) if isinstance(node, ast.Name)}.difference(seen):
+            is_of_inner_function = len(self._bindings.get(name, ())) > self._assigned[name]
+            if is_of_inner_function or self._is_changed_list(name):
+                return True
+            if name in self._values and self._may_change(self._values[name], (*seen, name)):
+                return True
+        return False
+
+    def _is_changed_list(self, name: str) -> bool:
+        """Return whether a variable is the list of `first, *rest = args`, and is used in a way that can change it."""
+        is_list = False
+        reads = []
+        for node in self._nodes:
+            match node:
+                case ast.Starred(ast.Name(variable), ast.Store()) if variable == name:
+                    is_list = True
+                case ast.Starred(value) | ast.Subscript(value, _, ast.Load()) | ast.Call(ast.Name("len"), [value]) | ast.If(value):
+                    reads.append(value)
+        uses = [node for node in self._nodes if isinstance(node, ast.Name) and node.id == name and isinstance(node.ctx, ast.Load)]
+        return is_list and any(use not in reads for use in uses)
 
     def _is_kwargs(self, node: ast.AST) -> bool:
         return isinstance(node, ast.Name) and node.id == self._kwargs
@@ -358,7 +429,7 @@ class _WrapperReader:
             case ast.Constant(str(text)):
                 return text
             case ast.Name(name) if name not in self._parameters and name not in self._assigned:
-                value = _outer_variable(self._function, name)
+                value = outer_variable(self._function, name)
                 if isinstance(value, str):
                     return value
         return None
@@ -402,14 +473,33 @@ class _WrapperReader:
         return name in self._values and name not in values
 
     def _passed_argument(self, node: ast.expr, values: dict[str, ast.expr]) -> Passed:
-        """Return the one named argument that an expression depends on; None if there is no such argument."""
+        """Return what the value of an expression depends on."""
         names = set(self._arguments_used_by(node, values))
-        if len(names) != 1:
-            return None
-        name = names.pop()
-        if name in (self._args, self._kwargs):
-            return None
-        return Named(name)
+        if len(names) == 1 and names.isdisjoint((self._args, self._kwargs)):
+            return Named(names.pop())
+        return Supplied(frozenset(self._inputs_of(node, set())))
+
+    def _inputs_of(self, node: ast.AST | None, seen: set[str]) -> Iterator[str | int | Rest]:
+        """Yield the arguments that can reach an expression, through any assignment.  `seen`: the variables that were followed."""
+        has_original_args = self._args not in self._bindings
+        match node:
+            case None:
+                yield Rest()
+            case ast.Subscript(ast.Name(self._args), ast.Constant(int(index))) if has_original_args:
+                yield index
+            case ast.Call(ast.Attribute(owner, "pop" | "get"), [key, *_]) | ast.Subscript(owner, key) if self._is_kwargs(owner):
+                yield self._constant_string(key) or Rest()
+            case ast.Name(self._args | self._kwargs):
+                yield Rest()
+            case ast.Name(name) if name not in seen:
+                seen.add(name)
+                if name in self._parameters:
+                    yield name
+                for value in self._bindings.get(name, ()):
+                    yield from self._inputs_of(value, seen)
+            case _:
+                for child in ast.iter_child_nodes(node):
+                    yield from self._inputs_of(child, seen)
 
     def _arguments_used_by(self, node: ast.AST, values: dict[str, ast.expr]) -> Iterator[str]:
         """Yield the names of the arguments that an expression uses."""

@@ -39,7 +39,7 @@ from coord_celery.cluster.link import AppLink, ProcessConnection
 from coord_celery.cluster.paths import reservation_path, singleton_paths
 from coord_celery.cluster.revoked import record_path, will_not_serve
 from coord_celery.config.project import Project
-from coord_celery.definition.call_key import key_of_message, set_tenant_header, warn_of_guessed_key
+from coord_celery.definition.call_key import check_key_arguments, key_of_message, set_tenant_header
 from coord_celery.errors import DuplicateTask, no_room, not_sent
 from coord_celery.events.calls import calls
 from coord_celery.messages.headers import (
@@ -174,7 +174,8 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
     if task is None or not hasattr(task, "coord_options"):  # a plain task
         return send(**options)
 
-    warn_of_guessed_key(task, args, kwargs)
+    if not options.get("parent_id"):  # the next step of a canvas has no caller to raise to: it fails in its worker
+        check_key_arguments(task, args, kwargs)
     if task.coord_options.limits:
         headers = options.get("headers") or {}
         options["headers"] = {**headers, **headers_from_caller(app.current_worker_task, task)}

@@ -159,7 +159,7 @@ def _has_key_arguments(task: Any, args: Any, kwargs: Any) -> bool:
 
     places = task.coord_internals.parameters(is_passed_on=False).places(args, kwargs)
     try:
-        return all(isinstance(places.find(name), Given) for name in names_in_key(options))
+        return all(isinstance(places.locate(name), Given) for name in names_in_key(options))
     except KeyError:
         return False
 

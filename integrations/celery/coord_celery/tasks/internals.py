@@ -1,6 +1,7 @@
 """`task.coord_internals`: how the plugin calculates a task's keys and costs.  It keeps these names out of users' task classes."""
 
 import contextlib
+import inspect
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any
@@ -8,7 +9,6 @@ from typing import Any
 from coord_celery.adapter.task import Arguments, as_sent
 from coord_celery.definition import old_key
 from coord_celery.definition.call_key import (
-    KeyFunction,
     PassedOn,
     TenantOf,
     call_key,
@@ -16,12 +16,12 @@ from coord_celery.definition.call_key import (
     key_of_message,
     limit_cost,
     limit_key,
-    secrets_in_key,
     stored_key,
     tenant_function,
 )
-from coord_celery.definition.hashed_keys import hashed, warn_of_secret_names
+from coord_celery.definition.hashed_keys import hashed
 from coord_celery.definition.limit import Limit, amount_of
+from coord_celery.definition.models import Models
 from coord_celery.definition.parameters import Parameters
 from coord_celery.running.run_state import Guarded
 from coord_celery.tasks.hooks import TaskClass
@@ -30,10 +30,10 @@ from coord_celery.tasks.hooks import TaskClass
 class Internals:
     """`args` and `kwargs` are those of a call's message, unless they are marked as `PassedOn`."""
 
-    def __init__(self, task: Guarded, guard: type, to_models: Callable[[Any, Any], Arguments] | None) -> None:
-        """`guard`: the class whose `__call__` takes the lock.  `to_models`: for `pydantic=True` (`definition/models.py`)."""
+    def __init__(self, task: Guarded, guard: type, models: Models | None) -> None:
+        """`guard`: the class whose `__call__` takes the lock.  `models`: for `pydantic=True` (`definition/models.py`)."""
         self._task = task
-        self._to_models = to_models
+        self._models = models
         self._known_parameters: dict[bool, tuple[Any, Parameters]] = {}
         self.traits = TaskClass(task, guard)
 
@@ -50,8 +50,13 @@ class Internals:
         if old_key.replaces_key(self._task):
             return old_key.key_by_options(self._task, args, kwargs)
         options = self._task.coord_options
-        key_of = partial(call_key, key=options.key, unique_on=options.rules.key_names, task_name=self._task.name)
-        return self._calculate_key(key_of, options.key, args, kwargs)
+        parameters = partial(self.parameters, is_passed_on=isinstance(args, PassedOn))
+        if options.key is not None:
+            return self._apply(partial(call_key, parameters, key=options.key, unique_on=None), args, kwargs)
+
+        args, kwargs = as_sent(self._task, args or (), kwargs or {})
+        with_fields = None if self._models is None else partial(self._with_fields, self._models)
+        return call_key(parameters, args, kwargs, key=None, unique_on=options.rules.key_names, with_fields=with_fields)
 
     def limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None:
         """Return a call's key for one of the task's `limits`; None if that has none."""
@@ -61,7 +66,8 @@ class Internals:
 
     def unhashed_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str:
         assert limit.key is not None
-        return self._calculate_key(partial(limit_key, key=limit.key), limit.key, args, kwargs)
+        parameters = partial(self.parameters, is_passed_on=isinstance(args, PassedOn))
+        return self._apply(partial(limit_key, parameters, key=limit.key), args, kwargs)
 
     def limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int:
         """Return how much of one of the task's `limits` a call uses.  Raises `ValueError` if the cost is invalid or never fits."""
@@ -73,10 +79,10 @@ class Internals:
 
     def with_models[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any) -> T:
         """Call `function(args, kwargs)`.  With `pydantic=True`, a dict that stands for a model gets the model's attributes."""
-        if self._to_models is None:
+        if self._models is None:
             return function(args, kwargs)
         try:
-            return function(*self._to_models(args, kwargs))
+            return function(*self._models.with_attributes(args, kwargs))
         except Exception:
             # Try again with the plain arguments, because the function may call a dict method that the model hides.
             with contextlib.suppress(Exception):
@@ -99,26 +105,35 @@ class Internals:
         classes = type(task).__mro__
         if is_passed_on:
             classes = classes[classes.index(self.traits.guard) :]
-        parameters = Parameters(task.run, classes)
+        parameters = Parameters(self._body(), classes)
         self._known_parameters[is_passed_on] = function, parameters
         return parameters
 
-    def _calculate_key(self, calculate: Callable[..., str], option: str | KeyFunction | None, args: Any, kwargs: Any) -> str:
-        parameters = partial(self.parameters, is_passed_on=isinstance(args, PassedOn))
+    def _body(self) -> Any:
+        """Return the method `run`.  If a test has replaced it with a mock, which has no parameters, return that of the class."""
+        task: Any = self._task
+        if inspect.isroutine(task.run) or hasattr(task.run, "__wrapped__"):
+            return task.run
+        method = inspect.getattr_static(type(task), "run")
+        if not hasattr(method, "__get__"):
+            return task.run
+        return method.__get__(task, type(task))
 
-        def key_of(args: Any, kwargs: Any) -> str:
-            key = calculate(parameters, args, kwargs)
-            warn_of_secret_names(self._task, secrets_in_key(key, option, parameters, args, kwargs))
-            return key
+    def _with_fields(self, models: Models, args: Any, kwargs: Any) -> Arguments:
+        """Return the arguments with the fields of their models; as they are if no models can be made of them."""
+        try:
+            return models.with_fields(args, kwargs)
+        except TypeError, ValueError:  # the task will fail with Celery's own error
+            return args, kwargs
+        except Exception:
+            # A validator may work only in a worker.  There the key names the lock, so it must not depend on a brief error.
+            if self._task.request.id is not None:
+                raise
+            return args, kwargs
 
-        return self._apply(key_of, args, kwargs, with_models=option is not None)
-
-    def _apply[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any, *, with_models: bool = True) -> T:
+    def _apply[T](self, function: Callable[[Any, Any], T], args: Any, kwargs: Any) -> T:
         """Call `function(args, kwargs)` with the arguments as the body gets them."""
-        args, kwargs = as_sent(self._task, args or (), kwargs or {})
-        if not with_models:
-            return function(args, kwargs)
-        return self.with_models(function, args, kwargs)
+        return self.with_models(function, *as_sent(self._task, args or (), kwargs or {}))
 
 
 class SingletonInternals(Internals):

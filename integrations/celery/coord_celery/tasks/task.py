@@ -20,11 +20,11 @@ from typing import Any
 from celery import Celery, Task
 from celery.exceptions import Ignore
 
-from coord_celery.adapter.task import Arguments, inherit_from_class_of_app, is_decorated
+from coord_celery.adapter.task import inherit_from_class_of_app, is_decorated
 from coord_celery.cluster.link import AppLink
 from coord_celery.definition.declaration import complete
 from coord_celery.definition.lazy_bodies import LAZY_TYPES, is_proxy
-from coord_celery.definition.models import converter_of
+from coord_celery.definition.models import Models, converter_of
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
 from coord_celery.messages.headers import MONITORED_HEADER, TENANT_HEADER, TICKET_HEADER
@@ -130,7 +130,7 @@ class Body:
         """Return the parameters of a call of this task class."""
         return Parameters(self._function.__get__(object(), object), task_class.__mro__)
 
-    def converter(self) -> Callable[[Any, Any], Arguments] | None:
+    def converter(self) -> Models | None:
         return converter_of(self._function)
 
     def _is_called_by_override(self, task: GuardedTask) -> bool:
