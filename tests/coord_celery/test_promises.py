@@ -72,12 +72,12 @@ def test_call_is_sent_without_the_cluster(app, monkeypatch, guard):
     assert waiting(app) == 1
 
 
-def test_new_parameter_changes_the_key_unless_unique_on_lists_the_former_ones(app):
-    def key_of(name, body, **options):
-        return singleton_task(app, name=name, shared=False, **options)(body).coord_key((7, "eu"), {})
+def test_new_optional_parameter_changes_no_key(app):
+    def key_of(name, body):
+        return singleton_task(app, name=name, shared=False)(body).coord_key((7, "eu"), {})
 
     def before(user, region): ...
 
     def after(user, region, full=False): ...
 
-    assert key_of("listed", after, unique_on=("user", "region")) == key_of("before", before) != key_of("after", after)
+    assert key_of("before", before) == key_of("after", after)

@@ -399,7 +399,7 @@ def test_runs_in_one_process_are_never_mixed_up(app):
     both_run = threading.Barrier(2, timeout=60)
     with ThreadPoolExecutor(1) as shared:
 
-        @singleton_task(app, bind=True, shared=False)
+        @singleton_task(app, bind=True, shared=False, unique_on="name")
         def work(self, name):
             both_run.wait()
             key, token = shared.submit(lambda: (self.coord.key, self.coord.token)).result()

@@ -6,7 +6,7 @@ from fractions import Fraction
 
 import pydantic
 import pytest
-from coord_celery import Limit, limited_task
+from coord_celery import KeyArgumentError, Limit, limited_task
 
 
 class Prompt(pydantic.BaseModel):
@@ -48,7 +48,7 @@ def test_cost_function_gets_the_arguments_that_it_names(app):
 
 
 def test_cost_function_that_names_an_unknown_argument_is_an_error(app):
-    with pytest.raises(ValueError, match="needs the argument size"):
+    with pytest.raises(KeyArgumentError, match="needs the argument size"):
         cost_of(app, Limit("tokens", limit=10, cost=lambda size, other: size), "abc")
 
 

@@ -202,7 +202,9 @@ def test_equal_root_models_have_one_key():
 
 
 def test_equal_models_that_pickle_delivers_have_one_key():
-    task = singleton_task(app, shared=False, name="pickled")(declare("plain", None).__wrapped__.__wrapped__)
+    @singleton_task(app, shared=False)
+    def task(value): ...
+
     assert task.coord_key([[Customer()]], {}) == task.coord_key([[Customer(name="Ann")]], {})
     assert task.coord_key([Cat()], {}) != task.coord_key([Dog()], {})
 

@@ -218,6 +218,6 @@ def _text_of_value(value: Any, field: _Field, values: Mapping[str, Any]) -> str:
     hidden = _without_secret_members(state)
     if not isinstance(value, dict | list | tuple | set | frozenset):
         return text if hidden == state else digest_of(text)
-    if hasattr(value, "_fields") and any(map(is_secret_name, value._fields)):  # the JSON of a named tuple has no names
+    if any(map(is_secret_name, getattr(value, "__match_args__", ()))):  # the JSON of a named tuple has no names
         return digest_of(text)
     return text if hidden == text_of(value) else hidden
