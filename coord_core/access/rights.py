@@ -88,7 +88,7 @@ NEEDS: Final[dict[type, Need]] = {
     # Operations that touch more than one path.
     **_require_role(Role.USE, operations.AcquireFor, paths=lambda it: (it.path, it.done, it.queued[0] if it.queued else "")),
     **_require_role(Role.USE, operations.ReleaseFor, paths=lambda it: (it.path, it.done)),
-    **_require_role(Role.USE, values.ValueSet, paths=lambda it: (it.path, it.unless_held)),
+    **_require_role(Role.USE, values.ValueSet, paths=lambda it: (it.path, it.unless_held, *it.unless_exist)),
     **_require_role(Role.USE, topics.TopicPublish, paths=lambda it: (it.path, it.once, it.fence.path if it.fence else "")),
     **_require_role(Role.USE, parking.Park, paths=lambda it: (it.path, it.gate)),
     **_require_role(Role.USE, jobs.AcquireAll, paths=_paths_of_job),

@@ -8,8 +8,12 @@ This module does not load the blocking client.  It does load the async one, so A
 # ruff: noqa: I001 -- sorted by reason
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from coord_core.protocol.values import ValueConflict, ValueSet, ValueWritten
 
 # The console's HTTP API sends commands for the detached sessions of its callers, and cancels a call when its caller disconnects.
 from coord_core.client.runtime.driver import Driver as Driver
@@ -67,6 +71,24 @@ def keep_places_for_hand_off(client: AsyncClient) -> None:
 def gather(client: Client, calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:
     """Send several calls of a blocking client in one batch: see `Bridge.gather`."""
     return client._client.gather(calls)
+
+
+async def write_value(client: AsyncClient, write: ValueSet) -> int | None:
+    """Like `compare_and_set`, with the condition `unless_exist`.  That is not public, because an older cluster ignores it."""
+    core = client._core
+    operation = replace(
+        write,
+        path=core.full_path(write.path),
+        unless_held=write.unless_held and core.full_path(write.unless_held),
+        unless_exist=tuple(map(core.full_path, write.unless_exist)),
+    )
+    result: ValueWritten | ValueConflict = await core.driver().run(operation, operation.path)
+    return result.version if isinstance(result, ValueWritten) else None
+
+
+def run[T](client: Client, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+    """Make one call of the async client inside a blocking client."""
+    return client._client.run(lambda: call(client._inner))
 
 
 def commit_without_rewind(subscription: Subscription[Any]) -> None:

@@ -94,12 +94,18 @@ class Jobs:
         return cls(part.grant._client)
 
     def acquire(self, job: AcquireAll, label: str, into: list[Part] | None = None) -> Taken | Blocked:
-        """Take all needs, or none.  If the caller is interrupted, nothing stays held, or it is in the list `into`."""
+        """Take all needs, or none.  If the caller is interrupted, nothing stays held, or it is in the list `into`.
+
+        The job's owner is this client with the `label`.  If the job names a host, that replaces the client's.
+        """
         full = self._core.full_path
+        owner = self._core._owner_with_label(label)
+        if job.owner.host:
+            owner = replace(owner, host=job.owner.host)
         operation = replace(
             job,
             path=full(job.path),
-            owner=self._core._owner_with_label(label),
+            owner=owner,
             needs=tuple(replace(need, path=full(need.path), pauses=tuple(map(full, need.pauses))) for need in job.needs),
             done=job.done and full(job.done),
             queued=job.queued and (full(job.queued[0]), job.queued[1]),

@@ -4,6 +4,9 @@ import msgspec
 
 from coord_core.protocol.base import AnswerStruct, OperationStruct, QueryStruct, ResultStruct
 
+#: Maximum number of paths in `ValueSet.unless_exist`.
+ABSENT_PATHS_MAX = 8
+
 
 class ValueSet(OperationStruct, frozen=True, tag=4):
     """Write a value.  Answers `ValueWritten`, or `ValueConflict` if `expected` does not match."""
@@ -17,6 +20,8 @@ class ValueSet(OperationStruct, frozen=True, tag=4):
     #: Write only if the lock, or another resource, at this path is not held.  Otherwise, answers `ValueConflict`.  Empty: no
     #: condition.
     unless_held: str = ""
+    #: Write only if nothing exists at these paths.  A cluster below machine version 7 ignores this condition.
+    unless_exist: tuple[str, ...] = ()
 
 
 class ValueDelete(OperationStruct, frozen=True, tag=5):

@@ -11,6 +11,7 @@ from typing import Any
 
 from celery import Celery
 from coord_celery.cluster.cleanup import CleanupThread
+from coord_celery.reservations import reservation
 from coord_celery.running import finish
 from coord_celery.waiting.sender import Sender
 
@@ -22,6 +23,7 @@ from coord_core.client.pending import PendingCalls
 #: The methods that send a request.  A simulated process pauses before each of them, so that another process can run.
 REQUESTS = (
     (Bridge, "gather"),
+    (reservation, "run"),
     (DistributedValue, "get", "set", "compare_and_set", "delete"),
     (DistributedLock, "acquire", "release", "holder", "closure"),
     (Jobs, "acquire", "release"),

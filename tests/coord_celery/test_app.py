@@ -31,7 +31,6 @@ from coord_celery.config.settings import SETTINGS, Settings
 from coord_celery.events.settings import EventsSettings
 from coord_celery.messages.signing import Keyring
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
-from coord_celery.reservations.reservation import KeyTaken
 from coord_celery.running.results import result_of
 from coord_celery.running.run_state import Run
 from coord_celery.tasks.task import GuardedTask
@@ -447,18 +446,6 @@ def test_task_that_a_cold_shutdown_has_stopped_is_logged(acks_late, caplog, monk
     request.cancel(Mock())
     logged = "guarded[night] was stopped by the shutdown of its worker, and does not run again" in caplog.text
     assert logged is not acks_late
-
-
-def test_task_that_calls_itself_logs_that_nothing_was_sent(monkeypatch, caplog):
-    """Otherwise a task that is meant to run again and again would stop silently."""
-    monkeypatch.setattr("coord_celery.publishing.publish._reserve_key", lambda *_, **__: KeyTaken("running"))
-    app = make_app({"SHOP_COORD_URL": URL})
-    task = app.tasks["tests.coord_celery.shop.guarded"]
-    assert task.delay("k").id == "running"
-    assert not caplog.text
-    task.push_request(id="running")
-    assert [task.delay("k").id for _ in range(2)] == ["running"] * 2
-    assert caplog.text.count("guarded[running] calls itself, and nothing was sent") == 1
 
 
 def test_event_loop_of_a_worker_publishes_without_contacting_the_cluster():

@@ -53,6 +53,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
         "OUTAGE_HEADER": "coord_outage",
         "PARKED_HEADER": "coord_called",
         "JOINED_HEADER": "coord_joined",
+        "OWN_ID_HEADER": "coord_own_id",
         "STAND_IN_HEADER": "coord_stands_in",
         "DUPLICATE_HEADER": "coord_duplicate_of",
         "MONITORED_HEADER": "coord_monitored",

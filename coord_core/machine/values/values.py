@@ -25,6 +25,7 @@ from coord_core.protocol.locks import ListedLock
 from coord_core.protocol.results import Done, Failed
 from coord_core.protocol.unions import Result
 from coord_core.protocol.values import (
+    ABSENT_PATHS_MAX,
     ValueChanged,
     ValueConflict,
     ValueDelete,
@@ -109,11 +110,12 @@ class Values(WithoutHolders):
         if failure is not None:
             return failure
         is_held = operation.unless_held != "" and self._names.is_held(operation.unless_held)
+        is_blocked = is_held or any(self._names.look_up(path) is not None for path in operation.unless_exist)
         known = self._value_of_published_id(operation.path) if self._published.count else None
         value = self._names.find(operation.path, Value)
         if type(value) is Failed:
             return value
-        if is_held or (operation.expected is not None and not _has_expected_version(known or value, operation.expected)):
+        if is_blocked or (operation.expected is not None and not _has_expected_version(known or value, operation.expected)):
             return _conflict(known or value)
         total = self._bytes + len(operation.value) - (0 if value is None else len(value.content))
         if total > VALUES_BYTES_MAX:
@@ -248,8 +250,10 @@ def _check_set(operation: ValueSet) -> Failed | None:
         failure = failures.check_duration("ttl_ms", operation.ttl_ms, 1)
         if failure is not None:
             return failure
-    if operation.unless_held:
-        failure = failures.check_path(operation.unless_held)
+    if len(operation.unless_exist) > ABSENT_PATHS_MAX:
+        return failures.over_limit("paths that must not exist", ABSENT_PATHS_MAX, len(operation.unless_exist))
+    for path in filter(None, (operation.unless_held, *operation.unless_exist)):
+        failure = failures.check_path(path)
         if failure is not None:
             return failure
     return None if operation.expected is None else _check_expected(operation.expected)

@@ -6,6 +6,7 @@ from coord_core.protocol.jobs import AcquireAll
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
 from coord_core.protocol.unions import Call
+from coord_core.protocol.values import ValueSet
 
 
 def without_optional_fields[T](record: T) -> T:
@@ -19,4 +20,6 @@ def without_optional_fields[T](record: T) -> T:
             return replace(record, served=None)
         case AcquireAll():
             return replace(record, called=(), in_order=False)
+        case ValueSet():
+            return replace(record, unless_exist=())
     return record

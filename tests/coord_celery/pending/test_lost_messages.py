@@ -225,10 +225,9 @@ def test_probe_that_waits_for_its_own_lock_does_not_delay_other_keys(app, declar
         assert ran == ["2"]
 
 
-@pytest.mark.parametrize("asking", [0, 1])
-def test_copy_stores_its_result_if_either_call_has_asked_for_it(declare, probe, asking):
+def test_copy_stores_its_result_if_the_queued_task_has_asked_for_it(declare, probe):
     sync = declare(ignore_result=True)
-    results = [sync.apply_async((7, "text"), ignore_result=number != asking) for number in range(2)]
+    results = [sync.apply_async((7, "text"), ignore_result=ignores) for ignores in (False, True)]
     take(sync)
     probe()
     assert take(sync).headers["ignore_result"] is False

@@ -11,7 +11,7 @@ from coord_celery.cluster.revoked import record
 from coord_celery.publishing import many
 from coord_celery.reservations import reservation
 
-from coord_core import AsyncDistributedValue, errors
+from coord_core import errors
 from coord_core.client.blocking.bridge import Bridge
 from tests.coord_celery.queued import lock_of, run_all, run_next, take
 from tests.support.waiting import until
@@ -182,17 +182,17 @@ def test_interrupt_while_the_reservations_are_in_flight_frees_their_keys(app, de
 @pytest.mark.parametrize("at_publish", ["raise", "send"])
 @pytest.mark.parametrize("error", [errors.Unavailable, errors.OutcomeUnknown])
 def test_on_unavailable_option_applies_if_reserving_one_call_fails(app, declare, monkeypatch, error, at_publish):
-    write = AsyncDistributedValue.compare_and_set
+    write = reservation.write_value
 
-    async def fail(value, *args, **options):
+    async def fail(client, value):
         is_failing = "account=2" in value.path
-        version = None if is_failing and error is errors.Unavailable else await write(value, *args, **options)
+        version = None if is_failing and error is errors.Unavailable else await write(client, value)
         if is_failing:
             raise error("no answer")
         return version
 
     sync = declare(on_unavailable=(at_publish, "retry"))
-    monkeypatch.setattr(AsyncDistributedValue, "compare_and_set", fail)
+    monkeypatch.setattr(reservation, "write_value", fail)
     if at_publish == "send":
         assert ids(sync.delay_many(accounts(1, 2, 3))) == sent(sync)
     else:
@@ -207,12 +207,12 @@ def test_on_unavailable_option_applies_if_reserving_one_call_fails(app, declare,
 def test_interrupt_while_a_single_reservation_is_in_flight_frees_its_key(app, declare, monkeypatch, error):
     def interrupt(*args):
         monkeypatch.undo()
-        reservation.write(*args)
+        reservation.run(*args)
         duplicates.append(sync.delay(1))
         raise error
 
     sync, duplicates = declare(), []
-    monkeypatch.setattr(reservation, "write", interrupt)
+    monkeypatch.setattr(reservation, "run", interrupt)
     with pytest.raises(error):
         sync.delay(1)
     if error is KeyboardInterrupt:  # the key must be free at once, because the background thread ends with the process

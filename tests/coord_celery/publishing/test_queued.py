@@ -156,7 +156,7 @@ def test_message_that_arrives_after_its_copy_does_not_run(app, declare, probe, r
     sync = declare()
     first = sync.delay(7, "first")
     late = take(sync)
-    sync.apply_async((7, "again"), countdown=3600)
+    sync.apply_async((7, "again"), countdown=50)
     probe()
     assert run_next(sync) == first.id, "it was due, so it is sent at once"
     run(sync, late)
@@ -214,50 +214,12 @@ def test_late_message_waits_in_the_cluster_while_its_copy_runs(app, declare, pro
         running.result(60)
 
 
-def test_call_is_no_duplicate_of_a_task_that_is_due_much_later(app, declare, ran):
-    """The call is sent, and both run.  Meanwhile, further calls are duplicates of the one that is due first."""
-    sync = declare()
-    scheduled = sync.apply_async((7, "in an hour"), countdown=3600)
-    message = take(sync)
-    assert sync.apply_async((7,), countdown=3600 - 50).id == scheduled.id
-    now = sync.delay(7, "now")
-    assert now.id != scheduled.id
-    assert sync.delay(7).id == sync.apply_async((7,), countdown=3600).id == now.id
-    assert run_next(sync) == now.id
-    assert sync.delay(7, "and again").id != now.id
-    run_next(sync)
-    run(sync, message)
-    assert ran == ["now", "and again", "in an hour"]
-
-
-def test_failed_publish_does_not_free_the_key_of_a_delayed_task(app, declare, monkeypatch):
-    sync = declare()
-    scheduled = sync.apply_async((7,), countdown=3600)
-    with monkeypatch.context() as broken:
-        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
-        with pytest.raises(ZeroDivisionError):
-            sync.delay(7)
-    assert sync.apply_async((7,), countdown=3600).id == scheduled.id
-
-
-def test_reservation_restored_after_a_failed_publish_expires_at_its_eta(app, declare, monkeypatch):
-    """The failed call has written the reservation again, so the run does not know it."""
-    sync = declare()
-    scheduled = sync.apply_async((7,), countdown=3600)
-    reservation = app.coord_link.client().value(reservation_path("sync", "account=7"))
-    eta = QueuedTask.decode(reservation.get().value).due
-
-    def fail_just_before_the_eta(*_, **__):
-        broken.setattr("coord_celery.reservations.reservation.time", SimpleNamespace(time=lambda: eta - 0.05))
-        raise OSError("the broker is down")
-
-    with monkeypatch.context() as broken:
-        broken.setattr(type(app), "send_task", fail_just_before_the_eta)
-        with pytest.raises(OSError, match="the broker is down"):
-            sync.delay(7)
-    until(lambda: reservation.get() is None, "its ETA")
-    assert run_next(sync) == scheduled.id
-    assert sync.delay(7).id != scheduled.id
+def test_call_is_no_duplicate_of_a_task_that_the_last_release_has_scheduled(app, declare):
+    """That release has only one reservation for each key."""
+    sync, now = declare(), time.time()
+    scheduled = QueuedTask("scheduled", app.coord_link.settings.project, since=now, due=now + 3600, until=now + 7200)
+    app.coord_link.client().value(reservation_path("sync", "account=7")).set(scheduled.encode())
+    assert sync.delay(7).id == sync.delay(7).id != "scheduled"
 
 
 def test_call_is_a_duplicate_of_a_queued_retry(app, declare):

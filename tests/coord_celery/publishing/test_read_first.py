@@ -32,9 +32,9 @@ def test_call_is_sent_if_the_cached_holder_of_its_key_has_run(declare):
     assert not read_first._taken_keys
 
 
-def test_call_is_a_duplicate_if_the_cached_holder_of_its_key_has_started(declare):
+def test_call_is_a_duplicate_if_the_cached_holder_of_its_key_has_started(declare, background):
     duplicates = []
-    sync = declare(before_start=lambda task, *_: duplicates.extend(task.delay(7).id for _ in range(2)))
+    sync = declare(before_start=lambda task, *_: duplicates.extend(background(task.delay, 7).result().id for _ in range(2)))
     first = queued_and_remembered(sync)
     run_next(sync)
     assert duplicates == [first.id] * 2

@@ -110,13 +110,13 @@ def test_new_task_runs_if_the_duplicate_that_waits_before_it_is_revoked_or_expir
 @pytest.mark.parametrize("protocol", [1, 2])
 @pytest.mark.parametrize("is_revoked", [False, True])
 def test_skipped_call_runs_as_a_backup_only_if_the_waiting_task_is_revoked(app, declare, ran, is_revoked, protocol):
-    """Its callback was sent when it was skipped, and is not sent again."""
     app.conf.task_protocol = protocol
-    sync = declare()
+    sync = declare(ignore_result=True)
     with lock_of(sync, 7):
         send(sync, "second")
-        skipped = [send(sync, text) for text in ("third", "fourth")]
-        assert ([result.get(timeout=60) for result in skipped], parked(app)) == ([None, None], 2)
+        for text in ("third", "fourth"):
+            send(sync, text)
+        assert parked(app) == 2
     dispatch(app)
     if is_revoked:
         discard(sync, take(sync))
@@ -129,8 +129,9 @@ def test_backup_of_a_skipped_call_has_no_callbacks_and_does_not_expire(app, decl
     sync = declare()
     with lock_of(sync, 7):
         send(sync, "second")
-        third = send(sync, "third", link=sync.si(8), expires=600, argsrepr="hidden", headers={"trace": "t1"})
-        assert take(sync).payload[0] == [8]
+        third = send(
+            sync, "third", link_error=sync.si(8), ignore_result=True, expires=600, argsrepr="hidden", headers={"trace": "t1"}
+        )
     dispatch(app)
     discard(sync, take(sync))
     dispatch(app)

@@ -320,8 +320,8 @@ def delay_unanswered(monkeypatch):
     def delay(task, text):
         with mock.patch.object(publish, "reserve", side_effect=errors.OutcomeUnknown("no answer")) as reserve:
             task.delay(7, text)
-        client, path, wanted = reserve.call_args.args
-        return lambda: client.value(path).compare_and_set(0, wanted.encode(), ttl=3600)
+        client, place, wanted = reserve.call_args.args
+        return lambda: client.value(place.path).compare_and_set(0, wanted.encode(), ttl=3600)
 
     return delay
 

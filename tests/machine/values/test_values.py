@@ -5,7 +5,7 @@ import pytest
 from coord_core.machine.base.bounds import DURATION_MS_MAX, NUMBER_MAX
 from coord_core.protocol.base import VALUE_BYTES_MAX
 from coord_core.protocol.results import Done
-from coord_core.protocol.values import ValueConflict, ValueState, ValueWritten
+from coord_core.protocol.values import ABSENT_PATHS_MAX, ValueConflict, ValueSet, ValueState, ValueWritten
 from coord_core.types import FencingToken
 from tests.machine.driver import Log, Process, code
 
@@ -165,3 +165,11 @@ def test_unused_path_is_free_for_another_type(log: Log, process: Process) -> Non
     assert process.set("/n", b"x") == ValueWritten(log.index)
     process.delete("/n")
     assert process.hold("/n") == FencingToken(log.index)
+
+
+def test_value_is_not_written_while_a_path_exists_that_must_not(process: Process) -> None:
+    process.set("/after", b"")
+    assert process.call(ValueSet("/own", b"", unless_exist=("/before", "/after"))).result == ValueConflict(0, b"")
+    assert isinstance(process.call(ValueSet("/own", b"", unless_exist=("/before",))).result, ValueWritten)
+    assert code(process.call(ValueSet("/own", b"", unless_exist=("no path",))).result) == "InvalidRequest"
+    assert code(process.call(ValueSet("/own", b"", unless_exist=("/a",) * (ABSENT_PATHS_MAX + 1))).result) == "LimitExceeded"

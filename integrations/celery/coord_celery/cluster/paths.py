@@ -2,6 +2,7 @@
 
 /celery/singleton/<task>/<key>/lock      DistributedLock, held while the task runs
 /celery/singleton/<task>/<key>/queued    DistributedValue, exists from publish until the run starts
+/celery/singleton/<task>/<key>/queued@.. the same for a scheduled task, with the minute in which it is due
 /celery/singleton/<task>/<key>/queued-.. the same, while a task of another project has the first one
 /celery/singleton/<task>/<key>/pending   the pending calls of a debounced or replaceable task (`pending/`)
 /celery/singleton/<task>/<key>/windows   DistributedValue, of a debounced task of release 0.9 (`pending/unticketed.py`)
@@ -67,7 +68,7 @@ _UUID = re.compile(r"[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 _EMPTY = "*"
 
 _TASK_PATH = re.compile(
-    r"(.*)/celery/(?:singleton|limited)/([^/]+)/([^/]+)/(lock|queued|pending|windows|permits|rate)(?:-[0-9a-f]{12})?"
+    r"(.*)/celery/(?:singleton|limited)/([^/]+)/([^/]+)/(lock|queued|pending|windows|permits|rate)(?:@\d+)?(?:-[0-9a-f]{12})?"
 )
 _SHARED_RATE_PATH = re.compile(r"(.*)/celery/shared/([^/]+)/([^/]+)/rate")
 _INTERNAL_PATH = re.compile(
@@ -142,6 +143,11 @@ def outbox_lock_path(app_name: str | None, project: str) -> str:
 def reservation_path(task_name: str, key: str) -> str:
     """Return the path of the reservation of one key of one task."""
     return singleton_paths(task_name, key)[1]
+
+
+def scheduled_prefix(reservation: str) -> str:
+    """Return the start of the paths for the scheduled tasks of the key that has this `reservation_path`."""
+    return f"{reservation}@"
 
 
 def project_path(path: str, project: str) -> str:

@@ -43,8 +43,8 @@ GIVEN_ID_HEADER = "coord_given_id"
 #: In a debounced call that release 0.9 has queued: "<version> <path of its windows>" (`pending/unticketed.py`).
 WINDOW_HEADER = "coord_window"
 
-#: The id of the task that has just finished and published this one, as in a chain.  Set only if this task uses named limits that
-#: several tasks share.
+#: The id of the task that has published this one, and is no conflict for it.  Set if a singleton task calls itself, and if a task
+#: with named limits has just finished, as in a chain.
 FOLLOWS_HEADER = "coord_follows"
 
 #: When the call was published, as a Unix time in text.  Set only if events are recorded, and then for plain tasks, too.
@@ -80,8 +80,11 @@ REDELIVERIES_HEADER = "coord_redeliveries"
 #: For a task that waits or has waited in the cluster: "<message id> <ok or expired> <key of its queue>".
 PARKED_HEADER = "coord_called"
 
-#: The id of the task whose result this task waits for (on_conflict="join").
+#: The id of the task whose result this task waits for (`running/joining.py`).
 JOINED_HEADER = "coord_joined"
+
+#: Set if the publisher has sent a duplicate only to get a result under its own id: the path at which that task was queued, or "".
+OWN_ID_HEADER = "coord_own_id"
 
 #: Only in stored messages that release 0.4 has parked at a shared limit: a second waiting queue, in which it has a turn.
 LINE_HEADER = "coord_line"
@@ -153,6 +156,7 @@ _PER_MESSAGE_HEADERS = frozenset(
         OUTAGE_HEADER,
         PARKED_HEADER,
         JOINED_HEADER,
+        OWN_ID_HEADER,
         PROJECT_HEADER,
         HELD_HEADER,
         DEADLINE_HEADER,
@@ -182,6 +186,7 @@ ADMISSION_HEADERS = frozenset(
         DUPLICATE_HEADER,
         FUNCTION_ERRORS_HEADER,
         JOINED_HEADER,
+        OWN_ID_HEADER,
         LINE_HEADER,
         PARKED_HEADER,
         PROBE_HEADER,
@@ -419,6 +424,8 @@ def headers_of_copies(request: Any, held_s: float | None) -> dict[str, Any]:
         headers[TENANT_HEADER] = tenant
     if call_time := received.get(CALL_TIME_HEADER):  # this worker may have changed it
         headers[CALL_TIME_HEADER] = call_time
+    if joined_id := received.get(JOINED_HEADER):
+        headers[JOINED_HEADER] = joined_id
 
     delivery_tag = _delivery_tag(request)
     if isinstance(delivery_tag, str):

@@ -21,11 +21,10 @@ from celery.canvas import Signature
 from coord_celery.adapter.sending import is_outermost
 from coord_celery.cluster.cleanup import cleanup
 from coord_celery.cluster.link import AppLink
-from coord_celery.cluster.paths import singleton_paths
 from coord_celery.errors import CoordUnavailable, DuplicateTask
 from coord_celery.messages.headers import Reservation
 from coord_celery.publishing.outage import limited_wait
-from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, is_in_apply_async, reserve_and_send, should_reserve
+from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, reserve_and_send, should_reserve
 from coord_celery.reservations import read_first
 from coord_celery.reservations.reservation import KeyReserved, QueuedTask, now_or_later, wait_for_writes, write
 from coord_celery.running.run_state import Guarded
@@ -119,7 +118,6 @@ def _reserve_and_send_all(prepared: list[PreparedCall], results: list[Any]) -> N
         return
 
     results_before = len(results)
-    token = is_in_apply_async.set(True)
     try:
         link = prepared[0].task.app.coord_link
         with limited_wait(link):
@@ -135,7 +133,6 @@ def _reserve_and_send_all(prepared: list[PreparedCall], results: list[Any]) -> N
         _cancel_reservations(prepared[completed:], error)
         raise
     finally:
-        is_in_apply_async.reset(token)
         prepared.clear()
 
 
@@ -143,14 +140,9 @@ def _reserve_keys(prepared: list[PreparedCall]) -> None:
     """Try to reserve each key for its first call, and set that call's `batch_outcome`."""
     task = prepared[0].task
     first_calls: dict[str, PreparedCall] = {}
-    blocking_locks: dict[str, str] = {}
     for call in prepared:
-        lock, path = singleton_paths(task.name, call.key)
-        if not call.can_serve or path in first_calls:
-            continue
-        first_calls[path] = call
-        if not task.singleton.rules.is_free_while_running:
-            blocking_locks[path] = lock
+        if call.can_serve:
+            first_calls.setdefault(call.reservation_path, call)
 
     try:
         client = task.app.coord_link.client()
@@ -158,10 +150,7 @@ def _reserve_keys(prepared: list[PreparedCall]) -> None:
         return  # each call then tries to reserve its key separately, and applies `on_unavailable`
 
     def write_all(async_client: AsyncClient) -> list[Any]:
-        return [
-            write(async_client.value(path), expected=0, queued=call.wanted, lock=blocking_locks.get(path))
-            for path, call in first_calls.items()
-        ]
+        return [write(async_client, call.place, expected=0, queued=call.wanted) for call in first_calls.values()]
 
     # If `gather` is interrupted, this outcome makes `_cancel_reservations` delete what may have been written.
     for call in first_calls.values():

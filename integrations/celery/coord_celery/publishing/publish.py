@@ -2,6 +2,8 @@
 
     first publish            reserves the key, and is sent
     duplicate of a task      `on_duplicate` decides.  The cluster keeps the first one, in case the task is lost (`pending/`)
+    with a `task_id`         the duplicate is also sent, and a worker stores the other task's result under its id
+    from a run of its key    no duplicate of that run: a task can schedule its next run
     duplicate from a beat    if a cron monitor waits for its end, it is sent, and a worker skips it (`monitored.py`)
     the holder may be dead   reserves the key, and is sent: it runs only if that task is dead (`reservations/stand_in.py`)
     retry, autoretry         reserves the key again, and is always sent: a retry is never a duplicate of itself
@@ -13,7 +15,7 @@
     `debounce`, `replace`    becomes the key's pending call instead of reserving it (`pending/newest.py`)
 
 A task *serves* a call if it does the call's work.  A call is never dropped for a task that will not serve it: one that is revoked,
-has expired, or already has its result.
+has expired, already has its result, is due at another time, or stores no result although the caller wants one.
 
 Eager calls, `send_task` and other producers reserve nothing, so their conflicts show only when they run.  A task that a worker
 sends back to the broker (`running/decide.py`) keeps the reservation that it has.
@@ -24,10 +26,10 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
-from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
+from uuid import UUID
 
 from celery import Celery, states
 from celery.result import EagerResult
@@ -36,7 +38,7 @@ from kombu.utils.uuid import uuid
 
 from coord_celery.adapter.sending import Send
 from coord_celery.cluster.link import AppLink, ProcessConnection
-from coord_celery.cluster.paths import reservation_path, singleton_paths
+from coord_celery.cluster.paths import singleton_paths
 from coord_celery.cluster.revoked import record_path, will_not_serve
 from coord_celery.config.project import Project
 from coord_celery.definition.call_key import check_key_arguments, key_of_message, set_tenant_header
@@ -45,9 +47,12 @@ from coord_celery.events.calls import calls
 from coord_celery.messages.headers import (
     CALL_TIME_HEADER,
     ENTRY_HEADER,
+    FOLLOWS_HEADER,
+    GIVEN_ID_HEADER,
     JOINED_HEADER,
     MESSAGE_ID_HEADER,
     MONITORED_HEADER,
+    OWN_ID_HEADER,
     RESERVATION_HEADER,
     Reservation,
     Ticket,
@@ -66,16 +71,17 @@ from coord_celery.reservations.call_time import CallTime
 from coord_celery.reservations.reservation import (
     KeyReserved,
     KeyTaken,
+    Place,
     QueuedTask,
     now_or_later,
     reserve,
-    restore,
+    withdraw,
     withdraw_task,
     withdraw_task_later,
 )
-from coord_celery.running import ending
+from coord_celery.reservations.result_kind import ResultKind
 from coord_celery.running.results import is_readable
-from coord_celery.running.runner import own_run
+from coord_celery.running.runner import ids_of_callers, own_run
 from coord_celery.throttled_log import ThrottledLog
 from coord_core import Client, errors
 from coord_core.protocol.base import Moment
@@ -83,17 +89,11 @@ from coord_core.protocol.base import Moment
 logger = logging.getLogger("coord.celery")
 _throttled_log = ThrottledLog()
 
-#: Names of the tasks for which a warning was logged because they call themselves.
-_warned_self_callers: set[str] = set()
-
 #: An option that `GuardedTask` adds to its calls, so that `send_call` finds the task even if the call has no `task_type`.
 GUARDED_OPTION = "coord_guarded"
 
 #: An option that `many.py` adds to a call: `send_call` returns the `PreparedCall`, and does not send it.
 PREPARE_OPTION = "coord_prepares"
-
-#: True while `GuardedTask.apply_async` runs.
-is_in_apply_async = ContextVar("is_in_apply_async", default=False)
 
 #: Options that are only used for members of a canvas and for callbacks.  A frozen signature may have only `reply_to`.
 _CANVAS_OPTIONS = ("group_id", "chord", "chain", "root_id", "parent_id", "reply_to")
@@ -114,6 +114,7 @@ class PreparedCall:
     key: str
     #: What the call wants to store in the reservation of its key.
     wanted: QueuedTask
+    place: Place
     headers: dict[str, Any]
     options: dict[str, Any]
     send: Callable[..., Any]
@@ -134,7 +135,21 @@ class PreparedCall:
 
     @property
     def reservation_path(self) -> str:
-        return reservation_path(self.task.name, self.key)
+        return self.place.path
+
+    @property
+    def wants_result(self) -> bool:
+        """Whether the caller may wait for the result of a task that serves this call."""
+        if self.options.get("ignore_result") or self.wanted.is_retry:
+            return False
+        if self.task.singleton.on_duplicate == "ignore":
+            return self.has_own_id
+        return self.task.singleton.on_duplicate == "return"
+
+    @property
+    def has_own_id(self) -> bool:
+        """Whether the caller has chosen the task id, or has got it from a task class that has kept the call for later."""
+        return GIVEN_ID_HEADER in self.headers
 
     @property
     def can_serve(self) -> bool:
@@ -200,6 +215,8 @@ def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, 
     link = task.app.coord_link
     if not options.get("retries"):  # a retry keeps the tenant of the previous attempt
         set_tenant_header(task, headers)
+    if callers := ids_of_callers(task):
+        headers[FOLLOWS_HEADER] = callers[0]
 
     if not should_reserve(task, link, options):
         return _send_unreserved(task, task_id, headers, send)
@@ -215,7 +232,9 @@ def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, 
         return newest.publish(task, key, headers, options, delay_s, send)
 
     wanted = _queued_task(task, link.settings.project, str(task_id), headers[MESSAGE_ID_HEADER], options)
-    return PreparedCall(task, key, wanted, headers, options, send)
+    lock, path = singleton_paths(task.name, key)
+    place = Place.of(wanted, path, None if task.singleton.rules.is_free_while_running else lock)
+    return PreparedCall(task, key, wanted, place, headers, options, send)
 
 
 def reserve_and_send(call: PreparedCall) -> Any:
@@ -282,25 +301,11 @@ def _send_reserved(call: PreparedCall, reserved: KeyReserved) -> Any:
     try:
         result = call.send(task_id=call.task_id, headers=call.headers)
     except BaseException as error:
-        restore(call.task.app.coord_link, reserved)
+        withdraw(call.task.app.coord_link, reserved.reservation)
         call.report_unsent(error)
         raise
 
     return replies.shared_result(call.task, result, is_new=True)
-
-
-def _has_caller_with_own_id(task: Singleton, options: dict[str, Any]) -> bool:
-    """Whether the task's class has kept the call for later, and has given the caller a result with this call's id.
-
-    The caller cannot get the other task's `AsyncResult` any more.  So a message is sent that only takes over that task's result.
-    """
-    if task.singleton.on_duplicate != "return":
-        return False
-    if not options.get("task_id") or options.get("ignore_result"):
-        return False
-    if is_in_apply_async.get():  # the caller is still waiting for what this call returns
-        return False
-    return is_readable(task.backend)
 
 
 def should_reserve(task: Singleton, link: AppLink, options: dict[str, Any]) -> bool:
@@ -332,6 +337,8 @@ def _queued_task(task: Singleton, project: Project, task_id: str, message_id: st
     if expiry:
         until = min(until, expiry)
 
+    is_retry = bool(options.get("retries"))
+    sent_id = options.get("task_id") if is_retry else task_id  # see `PreparedCall.task_id`
     return QueuedTask(
         task_id=task_id,
         project=project,
@@ -339,9 +346,10 @@ def _queued_task(task: Singleton, project: Project, task_id: str, message_id: st
         due=due,
         until=until,
         message_id=message_id,
-        is_retry=bool(options.get("retries")),
+        is_retry=is_retry,
         expires=expiry,
         options=duplicate.options_of_copy(task, options),
+        result=ResultKind.of_call(task, sent_id or task_id, ignores_result=bool(options.get("ignore_result"))),
     )
 
 
@@ -438,29 +446,21 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
     """
     task = call.task
     wanted = call.wanted
-    lock_path, value_path = singleton_paths(task.name, call.key)
-    # The call is a duplicate of the task that holds this lock.  None: a running task does not count.
-    blocking_lock = None if task.singleton.rules.is_free_while_running else lock_path
-    needs_reply = _needs_forwarded_result(call)
+    place = call.place
+    needs_reply = call.wants_result and replies.are_forwarded(task)
     deadline_s = time.monotonic() + RELEASE_S
-
-    ignored_ids: set[str] = set()  # tasks that have the key, but will not serve this call
-    run = own_run(task)
-    if run is not None and run.has_returned and run.lock_path == lock_path:
-        # This call comes from a hook, such as `on_success`, of a run that has the same lock.
-        ending.mark(run)
-        ignored_ids.add(run.task_id)
+    ignored_ids = set(ids_of_callers(task))  # tasks that may have the key, but will not serve this call
 
     if isinstance(call.batch_outcome, KeyReserved):
-        read_first.forget(value_path)
+        read_first.forget(place.path)
         return call.batch_outcome
 
     pause_s = _PAUSE_S
     ended_id = None  # the task that is known to have its result
     subscribed_id = None  # the task to whose result this call has subscribed
-    reads = read_first.reads_for(client, value_path, blocking_lock)
+    reads = read_first.reads_for(client, place.path, place.lock)
     while True:
-        outcome = reserve(client, value_path, wanted, lock=blocking_lock, ignored_ids=ignored_ids, reads=reads)
+        outcome = reserve(client, place, wanted, ignored_ids=ignored_ids, reads=reads)
         if not isinstance(outcome, KeyTaken):
             return outcome
 
@@ -478,16 +478,16 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
         elif outcome.silent is not None and not wanted.is_retry:
             # The other task's worker may be dead.  Reserve the key as its stand-in, although the lock is held.
             wanted = replace(wanted, stands_in_for=outcome.silent)
-            blocking_lock = None
+            place = replace(place, lock=None)
         elif needs_reply and other_id != subscribed_id:
-            if replies.subscribe(task, other_id):
+            if replies.subscribe(task, other_id, own_id=wanted.task_id if call.has_own_id else ""):
                 subscribed_id = other_id  # the next iteration checks that the task has not ended meanwhile
             else:
                 ignored_ids.add(other_id)
         else:
             # The call is a duplicate.
             _keep_in_case_of_loss(call, outcome)
-            read_first.remember(value_path, other_id, is_queued=not is_running)
+            read_first.remember(place.path, other_id, queued_at=_path_of(outcome))
             return outcome
 
         reads = read_first.Reads(client)  # the next iteration needs fresh reads
@@ -499,11 +499,8 @@ def _keep_in_case_of_loss(call: PreparedCall, taken: KeyTaken) -> None:
         duplicate.keep(call.task, taken.reservation, taken.queued, call.wanted, options, call.send)
 
 
-def _needs_forwarded_result(call: PreparedCall) -> bool:
-    """Whether this call, if it is a duplicate, must subscribe to the other task's result (`reservations/replies.py`)."""
-    if not replies.are_forwarded(call.task):
-        return False
-    return not call.options.get("ignore_result") and not call.wanted.is_retry
+def _path_of(taken: KeyTaken) -> str:
+    return "" if taken.reservation is None else taken.reservation.path
 
 
 def _is_own_reservation(task: Singleton, taken: KeyTaken) -> bool:
@@ -520,6 +517,9 @@ def _will_not_serve(call: PreparedCall, taken: KeyTaken, reads: read_first.Reads
         return True
     if taken.queued is not None and is_unsent_call(taken.queued):
         return True
+    stores_none = (taken.result or ResultKind.of_class(call.task)) is ResultKind.NONE
+    if stores_none and call.wants_result and is_readable(call.task.backend):
+        return True
     record = reads.value(record_path(taken.task_id))
     return will_not_serve(record, taken.task_id, has_started=taken.queued is None)
 
@@ -529,24 +529,22 @@ def _handle_duplicate(call: PreparedCall, taken: KeyTaken) -> Any:
     task = call.task
     if MONITORED_HEADER in call.headers:
         send_to_be_skipped(taken.task_id, call.headers, call.send)
-    if _has_caller_with_own_id(task, call.options):
-        call.send(task_id=call.task_id, headers={**call.headers, JOINED_HEADER: taken.task_id})
+    if call.has_own_id and call.wants_result and is_readable(task.backend):
+        joining = {JOINED_HEADER: taken.task_id, OWN_ID_HEADER: _path_of(taken)}
+        call.send(task_id=call.task_id, headers=call.headers | joining, link=None)
 
     entry_name = call.headers.get(ENTRY_HEADER) or ""
     calls.add_duplicate(task.app.coord_link, task.name, call.key, taken.task_id, str(entry_name))
 
     if task.singleton.on_duplicate == "raise":
         raise DuplicateTask(call.key, taken.task_id or None, f"{task.name} was not sent")
-    if taken.task_id == str(task.request.id):
-        _warn_of_self_call(task.name, taken.task_id)
     if task.singleton.on_duplicate == "return" and taken.task_id:
-        return replies.shared_result(task, task.AsyncResult(taken.task_id))
+        return _result_of_other(call, taken)
     return EagerResult(call.task_id, None, states.IGNORED, name=task.name)
 
 
-def _warn_of_self_call(task_name: str, task_id: str) -> None:
-    if task_name in _warned_self_callers:
-        return
-    _warned_self_callers.add(task_name)
-    problem = "calls itself, and nothing was sent, because it is still running: to let it run afterwards, use rerun_if_dirty=True"
-    logger.warning("Task %s[%s] %s", task_name, task_id, problem)
+def _result_of_other(call: PreparedCall, taken: KeyTaken) -> Any:
+    is_uuid = taken.result is ResultKind.STORED_UNDER_UUID and is_readable(call.task.backend)
+    result = call.task.AsyncResult(UUID(taken.task_id) if is_uuid else taken.task_id)
+    result.ignored = bool(call.options.get("ignore_result"))  # as in Celery, `get` then returns at once
+    return replies.shared_result(call.task, result)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
 
-from coord_celery.cluster.paths import is_spare, project_path, singleton_paths, task_ids_of, waiting_queue_of
+from coord_celery.cluster.paths import is_spare, listed_paths, scheduled_prefix, singleton_paths, task_ids_of, waiting_queue_of
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.config.project import Project
 from coord_celery.definition.call_key import as_received, key_of_message, set_tenant_header
@@ -16,7 +16,7 @@ from coord_celery.errors import CoordUnavailable
 from coord_celery.pending.newest import find_key
 from coord_celery.publishing.singleton import Singleton
 from coord_celery.reservations.read_first import Reads
-from coord_celery.reservations.reservation import QueuedTask
+from coord_celery.reservations.reservation import find_queued
 from coord_celery.waiting.parking import parking_path
 from coord_core import Client, errors
 from coord_core.protocol.parking import PIECES_NAMED_MAX
@@ -101,9 +101,17 @@ class StatusQuery:
         return None
 
     def _find_reserved(self, client: Client) -> TaskStatus | None:
-        queued = _read_reservation(client, self._reservation)
-        if queued is not None and self._project.is_other(queued.project):
-            queued = _read_reservation(client, project_path(self._reservation, self._project.name))
+        """Return the task that is due first."""
+        if (status := self._find_reserved_at(client, self._reservation)) is not None:
+            return status
+        namespace = self._task.app.coord_link.settings.namespace
+        for path in listed_paths(client, namespace, scheduled_prefix(self._reservation), "value"):
+            if (status := self._find_reserved_at(client, path)) is not None:
+                return status
+        return None
+
+    def _find_reserved_at(self, client: Client, path: str) -> TaskStatus | None:
+        queued = find_queued(Reads(client), path, self._project).queued
         if queued is None:
             return None
 
@@ -162,13 +170,6 @@ def _has_key_arguments(task: Any, args: Any, kwargs: Any) -> bool:
         return all(isinstance(places.locate(name), Given) for name in names_in_key(options))
     except KeyError:
         return False
-
-
-def _read_reservation(client: Client, path: str) -> QueuedTask | None:
-    stored = client.value(path).get()
-    if stored is None:
-        return None
-    return QueuedTask.decode(stored.value)
 
 
 def _to_datetime(seconds: float) -> datetime:

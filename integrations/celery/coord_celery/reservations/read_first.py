@@ -51,16 +51,16 @@ class Reads:
         return states[0]
 
 
-#: Cache by reservation path: the id of the task that last had the key ("" if unknown), and whether that task was queued.
-_taken_keys: dict[str, tuple[str, bool]] = {}
+#: Cache by reservation path: the id of the task that last had the key, and the path of its reservation.  Each is "" if unknown.
+_taken_keys: dict[str, tuple[str, str]] = {}
 
 
-def remember(reservation: str, task_id: str = "", *, is_queued: bool = False) -> None:
+def remember(reservation: str, task_id: str = "", *, queued_at: str = "") -> None:
     """Remember that a key is taken."""
     if len(_taken_keys) >= KEYS_MAX:
         _taken_keys.clear()
     if task_id or reservation not in _taken_keys:
-        _taken_keys[reservation] = task_id, is_queued
+        _taken_keys[reservation] = task_id, queued_at
 
 
 def forget(reservation: str) -> None:
@@ -73,11 +73,13 @@ def reads_for(client: Client, reservation: str, lock: str | None) -> Reads:
     if cached is None:
         return Reads(client)
 
-    task_id, was_queued = cached
+    task_id, queued_at = cached
     queries: dict[str, Callable[[str], Query]] = {reservation: ValueGet}
     if task_id:
         queries[record_path(task_id)] = ValueGet
-    if lock is not None and not was_queued:
+    if queued_at:
+        queries[queued_at] = ValueGet
+    elif lock is not None:
         queries[lock] = partial(LockInfo, waiters_max=0)
 
     def ask_all(async_client: AsyncClient) -> list[Any]:

@@ -7,16 +7,20 @@ duplicate adds its own queue to a value in the cluster, and the worker sends the
     worker    gives up the key, and then reads the queues
 
 So either the worker finds the queue, or the caller finds the key free and sends a task of its own.
+
+A call that has a task id of its own adds that, too, and gets the result under this id: the entry is "<queue>,<task id>".
 """
 
 import logging
 from typing import Any
+from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
 
 from celery import Task
 from celery.app.task import Context
 from celery.backends.rpc import RPCBackend
 
+from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster.paths import replies_path
 
 logger = logging.getLogger("coord.celery")
@@ -36,29 +40,45 @@ def are_forwarded(task: Task) -> bool:
     options = getattr(task, "singleton", None)
     if options is None or not options.rules.reserves:
         return False
-    return options.on_duplicate == "return" and isinstance(task.backend, RPCBackend)
+    return options.on_duplicate != "replace" and isinstance(task.backend, RPCBackend)
 
 
-def subscribe(task: Task, task_id: str) -> bool:
+def subscribe(task: Task, task_id: str, *, own_id: str = "") -> bool:
     """Subscribe the queue of this thread to the result of a task.  Return False if the result has too many subscribers."""
     with task.app.producer_or_acquire() as producer:
         task.backend.on_task_call(producer, task_id)  # this declares the thread's reply queue
 
+    entries = [quote(task.backend.oid)]
+    if own_id:
+        entries.append(_entry(task.backend.oid, own_id))
+    return _add(task, task_id, entries)
+
+
+def subscribe_message(task: Task, task_id: str, request: Any) -> bool:
+    """Like `subscribe`, for the caller of a message that a worker gives up for that task."""
+    return _add(task, task_id, [_entry(request.reply_to, str(request.id))])
+
+
+def _entry(queue: str, own_id: str) -> str:
+    return f"{quote(queue)},{quote(own_id)}"
+
+
+def _add(task: Task, task_id: str, entries: list[str]) -> bool:
     value = task.app.coord_link.client().value(replies_path(task_id))
-    own_queue = task.backend.oid.encode()
     while True:
         version = 0
-        queues = []
+        known = []
         stored = value.get()
         if stored is not None:
             version = stored.version
-            queues = stored.value.split()
+            known = stored.value.decode().split()
 
-        if own_queue in queues:
+        missing = [entry for entry in entries if entry not in known]
+        if not missing:
             return True
-        if len(queues) >= QUEUES_MAX:
+        if len(known) + len(missing) > QUEUES_MAX:
             return False
-        if value.compare_and_set(version, b" ".join([*queues, own_queue]), ttl=_QUEUES_TTL_S):
+        if value.compare_and_set(version, " ".join(known + missing).encode(), ttl=_QUEUES_TTL_S):
             return True
 
 
@@ -77,8 +97,16 @@ def shared_result(task: Task, result: Any, *, is_new: bool = False) -> Any:
     return _results.setdefault(key, result)
 
 
+def answered_queue(task: Task, request: Any) -> str | None:
+    """Return the queue to which Celery sends the result of a message, if the duplicates of that queue's thread can read it."""
+    if ignores_result(task, request) or not isinstance(request.id, str):
+        return None
+    reply_to: str | None = request.reply_to
+    return reply_to
+
+
 def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | None) -> None:
-    """Send the result of a task that has given up its key to the subscribed queues.  Celery sends it to `reply_to`."""
+    """Send the result of a task that has given up its key to the subscribed queues.  `reply_to`: a queue that has it already."""
     if not are_forwarded(task):
         return
     try:
@@ -86,9 +114,13 @@ def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | N
         stored = value.get()
         if stored is None:
             return
-        for queue in stored.value.decode().split()[:QUEUES_MAX]:
-            if queue != reply_to:
-                task.backend.store_result(task_id, result, state, request=Context(id=task_id, reply_to=queue))
         value.delete(expected=stored.version)
+        for entry in stored.value.decode().split()[:QUEUES_MAX]:
+            queue, _, own_id = map(unquote, entry.partition(","))
+            if not own_id and queue == reply_to:
+                continue
+            task.backend.store_result(own_id or task_id, result, state, request=Context(id=own_id or task_id, reply_to=queue))
+            if own_id:  # that call may have had duplicates itself
+                forward(task, own_id, state, result, reply_to=queue)
     except Exception as error:  # noqa: BLE001 - of the cluster, the broker or the serializer
         logger.error("the result of %s[%s] may not reach the callers of its duplicates: %s", task.name, task_id, error)

@@ -3,6 +3,10 @@
 It only saves work; the lock keeps runs apart.  It is deleted when the run starts, and given up when the task is revoked or expires,
 or the publish fails.  It expires with its TTL.
 
+A key has one reservation for the tasks that are due within a minute, and for retries.  A task that is due later is *scheduled*: its
+reservation has the minute of its ETA in its path.  A call also looks at the *nearby* paths, whose tasks may be due within a minute
+of it.
+
 The message has the version of its reservation in a header.  So the process that handles the message can delete exactly this
 reservation, and never a later one, in one call.
 """
@@ -10,25 +14,28 @@ reservation, and never a later one, in one call.
 import contextlib
 import functools
 import json
+import math
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from coord_celery.cluster.cleanup import cleanup
 from coord_celery.cluster.link import AppLink
-from coord_celery.cluster.paths import is_direct_call, project_path
+from coord_celery.cluster.paths import is_direct_call, project_path, scheduled_prefix
 from coord_celery.config.project import Project
 from coord_celery.messages.headers import Reservation, original_id
 from coord_celery.reservations.read_first import Reads
+from coord_celery.reservations.result_kind import ResultKind
 from coord_celery.reservations.stand_in import SilentHolder
-from coord_core import Client, Owner, Versioned, errors
+from coord_core import AsyncClient, Client, Owner, Versioned, errors
+from coord_core.client.for_plugins import run, write_value
 from coord_core.protocol.locks import LockState
+from coord_core.protocol.values import ValueSet
 
 _QUEUED = "QUEUED"
 
-#: A new call is a duplicate of a queued task only if that task is due at most this many seconds later than the call.  This is far
-#: more than the clock skew between publishers.
+#: Calls that are due more than this many seconds apart are no duplicates.  This is far more than the clock skew between publishers.
 LATER_S = 60.0
 
 
@@ -52,6 +59,12 @@ class QueuedTask:
     stands_in_for: SilentHolder | None = None
     #: The options of the task's call that its copy needs (`pending/duplicate.py`).  None: a copy cannot take its place.
     options: Mapping[str, Any] | None = field(default_factory=dict)
+    #: Set if the task's result differs from what its task class says.
+    result: ResultKind | None = None
+
+    @property
+    def is_scheduled(self) -> bool:
+        return not self.is_retry and self.due > self.since + LATER_S
 
     def ttl(self) -> float:
         """Return for how many seconds to store it from now on; 0 or less if that time is over."""
@@ -73,6 +86,8 @@ class QueuedTask:
             fields["expires"] = self.expires
         if self.stands_in_for is not None:
             fields["stands_in_for"] = self.stands_in_for.text()
+        if self.result is not None:
+            fields["result"] = self.result
 
         fields["options"] = self.options
         return json.dumps(fields).encode()
@@ -89,9 +104,13 @@ class QueuedTask:
             return True
         return lock is not None and self.stands_in_for.is_lost(lock, self.task_id)
 
-    def takes_place_of(self, queued: QueuedTask) -> bool:
-        """Whether this call is due much earlier than a queued task, and so is no duplicate.  A retry would likely fail again."""
-        return not queued.is_retry and queued.due > self.due + LATER_S
+    def is_due_with(self, queued: QueuedTask) -> bool:
+        """Whether a queued task is due near enough to this call to serve it.  A task that is overdue counts as due now."""
+        if queued.is_retry and not self.is_scheduled:
+            return True  # an earlier run would likely fail again
+        if self.is_retry:
+            return queued.due <= self.due + LATER_S
+        return abs(max(queued.due, self.since) - self.due) <= LATER_S
 
     @classmethod
     @functools.lru_cache(maxsize=64)  # the cache helps because all duplicates of a task read the same value
@@ -121,6 +140,7 @@ class QueuedTask:
                 expires=float(fields.get("expires", 0)),
                 stands_in_for=SilentHolder.parse(fields.get("stands_in_for")),
                 options=options,
+                result=ResultKind.parse(fields.get("result")),
             )
         except ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError:
             return None
@@ -131,8 +151,6 @@ class KeyReserved:
     """The key is reserved for the task."""
 
     reservation: Reservation
-    #: The queued task whose reservation of the key was overwritten.  It still runs.
-    replaced: QueuedTask | None = None
     stands_in_for: SilentHolder | None = None
 
 
@@ -147,20 +165,38 @@ class KeyTaken:
     queued: QueuedTask | None = None
     #: Set if the task is running, but may be dead.
     silent: SilentHolder | None = None
+    #: Set if the task's result differs from what its task class says.
+    result: ResultKind | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """Where a call reserves its key, and where other tasks may have it."""
+
+    path: str
+    #: The paths of other reservations whose tasks may be due near the call.
+    nearby: tuple[str, ...] = ()
+    #: The call is a duplicate of the task that holds this lock.  None: a running task does not count.
+    lock: str | None = None
+
+    @classmethod
+    def of(cls, wanted: QueuedTask, path: str, lock: str | None) -> Place:
+        """`path`: the key's `reservation_path`.  `lock`: that of a running task that would serve a call which is due now."""
+        if wanted.is_retry:
+            return cls(path, lock=lock)
+        minute = int(wanted.due // LATER_S)
+        before, own, after = (f"{scheduled_prefix(path)}{minute + offset:010}" for offset in (-1, 0, 1))
+        if not wanted.is_scheduled:
+            return cls(path, (before, own, after), lock)
+        if wanted.due <= wanted.since + 2 * LATER_S:
+            return cls(own, (path, before, after))
+        return cls(own, (before, after))
 
 
 def reserve(
-    client: Client,
-    path: str,
-    wanted: QueuedTask,
-    *,
-    lock: str | None = None,
-    ignored_ids: Collection[str] = (),
-    reads: Reads | None = None,
+    client: Client, place: Place, wanted: QueuedTask, *, ignored_ids: Collection[str] = (), reads: Reads | None = None
 ) -> KeyReserved | KeyTaken:
-    """Reserve the key for a task, unless another one has reserved it or holds the lock at the path `lock`.
-
-    `path`: that of the reservation.  `wanted`: what to store there.
+    """Reserve the key for the task `wanted`, unless another one has reserved it or holds its lock.
 
     Takes one round trip if the key is free.  A task that starts takes the lock and deletes its reservation in one step
     (`running/admission.py`), so there is no moment at which the key looks free.
@@ -172,39 +208,57 @@ def reserve(
     """
     reads = reads or Reads(client)
     expected_version = 0  # there is no reservation
-    replaced = None
     while True:
-        is_prefetched = reads.has(path)
+        is_prefetched = reads.has(place.path)
         if not is_prefetched:
-            version = write(client.value(path), expected_version, wanted, lock)
+            version = run(client, functools.partial(write, place=place, expected=expected_version, queued=wanted))
             if version is not None:
-                return KeyReserved(Reservation(path, version), replaced=replaced, stands_in_for=wanted.stands_in_for)
+                return KeyReserved(Reservation(place.path, version), stands_in_for=wanted.stands_in_for)
 
         # A queued task may have the key.
-        expected_version, queued = _decode_reservation(reads.value(path))
-        replaced = None
+        tried_version = expected_version
+        expected_version, queued = _decode_reservation(reads.value(place.path))
         lock_state = None
         if queued is not None:
             if wanted.project.is_other(queued.project):
-                path = project_path(path, wanted.project.name)
+                place = replace(place, path=project_path(place.path, wanted.project.name))
                 expected_version = 0
                 continue
             if queued.stands_in_for:
-                lock_state = _read_lock(reads, lock)
+                lock_state = _read_lock(reads, place.lock)
             if _is_duplicate_of_queued(wanted, queued, lock_state, ignored_ids):
-                return KeyTaken(queued.task_id, Reservation(path, expected_version), queued)
-            if queued.task_id != wanted.task_id and wanted.takes_place_of(queued):
-                replaced = queued
+                return KeyTaken(queued.task_id, Reservation(place.path, expected_version), queued, result=queued.result)
 
         # A running task may have it.  Before the first write, that is worth no round trip: the write fails if the lock is held.
         if lock_state is None:
-            lock_state = _read_lock(reads, lock, only_prefetched=is_prefetched)
-        if lock_state is None or lock_state.holder is None:
+            lock_state = _read_lock(reads, place.lock, only_prefetched=is_prefetched)
+        if lock_state is not None and lock_state.holder is not None:
+            holder = lock_state.holder.owner
+            if _is_duplicate_of_holder(wanted, holder, ignored_ids):
+                return KeyTaken(holder.label, silent=_silent_holder(lock_state), result=ResultKind.of_holder(holder))
+            place = replace(place, lock=None)  # ignore this holder from now on
             continue
-        holder = lock_state.holder.owner
-        if _is_duplicate_of_holder(wanted, holder, ignored_ids):
-            return KeyTaken(holder.label, silent=_silent_holder(lock_state))
-        lock = None  # ignore this holder from now on
+
+        # A task that is due nearby may have it, if nothing else explains why the write has failed.
+        is_unexplained = not is_prefetched and expected_version == tried_version
+        for path in place.nearby:
+            if not (is_unexplained or reads.has(path)):
+                continue
+            found = find_queued(reads, path, wanted.project)
+            if found.queued is not None and _is_duplicate_of_queued(wanted, found.queued, None, ignored_ids):
+                return found
+            place = replace(place, nearby=tuple(each for each in place.nearby if each != path))
+
+
+def find_queued(reads: Reads, path: str, project: Project) -> KeyTaken:
+    """Return this project's task whose reservation is at the path, or beside it.  If there is none, its `queued` is None."""
+    for candidate in (path, project_path(path, project.name)):
+        version, queued = _decode_reservation(reads.value(candidate))
+        if queued is None:
+            break
+        if not project.is_other(queued.project):
+            return KeyTaken(queued.task_id, Reservation(candidate, version), queued, result=queued.result)
+    return KeyTaken("")
 
 
 def _decode_reservation(stored: Versioned | None) -> tuple[int, QueuedTask | None]:
@@ -225,7 +279,7 @@ def _read_lock(reads: Reads, lock: str | None, *, only_prefetched: bool = False)
 def _is_duplicate_of_queued(wanted: QueuedTask, queued: QueuedTask, lock: LockState | None, ignored_ids: Collection[str]) -> bool:
     if queued.task_id == wanted.task_id or queued.task_id in ignored_ids:
         return False
-    if wanted.takes_place_of(queued):
+    if not wanted.is_due_with(queued):
         return False
     if wanted.stands_in_for is not None and wanted.stands_in_for == queued.stands_in_for:
         return not queued.has_ended()  # both would run only if the same holder is dead
@@ -246,25 +300,10 @@ def _silent_holder(state: LockState) -> SilentHolder | None:
     return SilentHolder(state.holder.token, state.holder.owner.label)
 
 
-def write(value: Any, expected: int, queued: QueuedTask, lock: str | None) -> Any:
-    """Write a reservation unless `lock` is held.  Returns what `compare_and_set` of `value` does, which may be async."""
-    return value.compare_and_set(expected, queued.encode(), ttl=max(0.001, queued.ttl()), unless_held=lock)
-
-
-def restore(link: AppLink, reserved: KeyReserved) -> None:
-    """Undo a reservation: delete it, or give it back to the task whose place it has taken."""
-    reservation = reserved.reservation
-    replaced = reserved.replaced
-    # A restored reservation has a new version, so its task would not delete it.  Let it expire at that task's ETA.
-    ttl = 0.0 if replaced is None else replaced.due - time.time()
-    if replaced is None or ttl <= 0:
-        withdraw(link, reservation)
-        return
-
-    def rewrite() -> None:
-        link.client().value(reservation.path).compare_and_set(reservation.version, replaced.encode(), ttl=ttl)
-
-    now_or_later(reservation.path, rewrite)
+async def write(client: AsyncClient, place: Place, expected: int, queued: QueuedTask) -> int | None:
+    """Write a reservation unless its lock is held, or a nearby one exists.  Return its version, or None."""
+    ttl_ms = max(1, math.ceil(1000 * queued.ttl()))
+    return await write_value(client, ValueSet(place.path, queued.encode(), ttl_ms, expected, place.lock or "", place.nearby))
 
 
 def withdraw(link: AppLink, reservation: Reservation) -> None:

@@ -9,8 +9,8 @@ P3. Without a conflict, a task is a plain task: the same arguments work, and it 
 
 `coord_celery/__init__.py` defines the terms.  Celery calls `runner.py`, and each message takes the same steps:
 
-    admit      `admission.py`: drop it if it is a duplicate after all (`standing_in.py`, `unchecked.py`).  Otherwise ask the cluster
-               for all its needs at once.  If it gets them: RUN.  If a later call has replaced it: `outdated.py`
+    admit      `admission.py`: end it if it is a duplicate after all (`standing_in.py`, `unchecked.py`, `joining.py`).  Otherwise
+               ask the cluster for all its needs at once.  If it gets them: RUN.  If a later call has replaced it: `outdated.py`
     decide     `decide.py`, if something is in the way: WAIT, JOIN, RETURN None, FAIL, DROP or REQUEUE.  For WAIT, `admission.py`
                asks again with the message, which the cluster then parks, unless it can grant the needs by now
     carry out  `finish.carry_out`.  For RUN: acknowledge, store STARTED, call `before_start`.  Celery then calls the body, stores

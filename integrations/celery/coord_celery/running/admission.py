@@ -3,8 +3,8 @@
 The grants belong to this process's own attachment to the worker's session.
 
 A task is skipped if `max_waiting` tasks wait that are neither revoked nor expired.  If that limit is only the default of a
-singleton task, the skipped call relies on the one that waits, which may still be revoked or expire.  So it leaves a spare
-(`waiting/parking.py`).
+singleton task, the call relies on the one that waits, which may still be revoked or expire.  So it joins that task (`joining.py`),
+or leaves a spare if it has no result to wait for (`waiting/parking.py`).
 """
 
 import logging
@@ -18,6 +18,7 @@ from celery.exceptions import Ignore, Reject, Retry
 
 from coord_celery.adapter.frames import is_from_function_of_user
 from coord_celery.adapter.request import Revoked
+from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster.paths import WORKFLOW_TASK, is_spare, task_ids_of
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.config.project import Project
@@ -30,6 +31,7 @@ from coord_celery.messages.headers import (
     FOLLOWS_HEADER,
     JOINED_HEADER,
     OUTBOX_HEADER,
+    RESERVATION_HEADER,
     STAND_IN_HEADER,
     WHILE_QUEUED_HEADER,
     is_resent_id,
@@ -39,7 +41,9 @@ from coord_celery.messages.headers import (
 from coord_celery.messages.stamps import WorkflowExecution, stamp_in
 from coord_celery.pending.duplicate import is_still_reserved
 from coord_celery.pool import arrival_order, time_limits
-from coord_celery.running import direct_calls, ending, outdated, results, standing_in, unchecked
+from coord_celery.reservations import replies
+from coord_celery.reservations.result_kind import ResultKind
+from coord_celery.running import direct_calls, ending, joining, outdated, results, standing_in, unchecked
 from coord_celery.running.decide import (
     RUN,
     Action,
@@ -70,9 +74,6 @@ _ATTEMPTS = 7
 _REVOKED_CHECKS_MAX = 100
 #: At most this many holders of a full limit are read, to see whether one of them has finished its work.
 _HOLDERS_READ_MAX = 100
-#: A duplicate that should copy another task's result can arrive before that task has run.  It is requeued at most this many times,
-#: and then runs its own body.
-_EARLY_REQUEUES_MAX = 5
 #: A task that has gone back to the broker this often, for example because it is too large to be parked, stops giving way to others.
 _REQUEUES_BEHIND_MAX = 3
 #: How often a task goes back to the broker for an error in a key or limit function, before it fails.
@@ -214,7 +215,9 @@ def _admit_from_broker(run: Run) -> Outcome:
         return outcome
     if (outcome := unchecked.check(run)) is not None:
         return outcome
-    if (outcome := _check_timeout_and_join(run)) is not None:
+    if (outcome := _check_timeout(run)) is not None:
+        return outcome
+    if (outcome := joining.check(run)) is not None:
         return outcome
     return _acquire(run)
 
@@ -246,26 +249,18 @@ def _is_needless_copy(run: Run) -> bool:
     """Whether the message is the copy of a task with callbacks, which is queued no more (`pending/duplicate.py`)."""
     if WHILE_QUEUED_HEADER not in run.headers or run.reservation is None:
         return False
+    if JOINED_HEADER in run.headers:  # it has given up the reservation itself
+        return False
     may_have_started = may_be_redelivered(run.request) or run.other_requeues > 0
     return not may_have_started and not is_still_reserved(run.task, run.reservation)
 
 
-def _check_timeout_and_join(run: Run) -> Outcome | None:
-    """Return the outcome of a task that has waited for `wait_timeout`, or has joined another one that has left a result."""
+def _check_timeout(run: Run) -> Outcome | None:
+    """Return the outcome of a task that has waited for `wait_timeout`."""
     has_expired = run.parked_header is not None and run.parked_header.expired
     if has_expired and run.options.wait_timeout is not None:
         return run.check_copies() or timed_out(run.options, run.key)
-
-    joined_id = run.headers.get(JOINED_HEADER)
-    if joined_id is None or STAND_IN_HEADER in run.headers:
-        return None
-    if (dropped := run.check_copies()) is not None:
-        return dropped
-
-    may_requeue = run.parked_header is None and run.other_requeues < _EARLY_REQUEUES_MAX
-    if may_requeue and results.is_queued(run, str(joined_id)):
-        return requeue(run.options, SingletonConflict(run.key, joined_id, "that task has not started yet"))
-    return results.result_of(run, str(joined_id))
+    return None
 
 
 def _acquire(run: Run) -> Outcome:
@@ -309,8 +304,9 @@ def _acquire(run: Run) -> Outcome:
             idle_before = idle
             idle, ahead = _count_waiting(run)
             if _is_queue_full(decision.waiting_max, ahead=len(ahead), idle=idle, idle_before=idle_before):
-                _leave_spare(run, blocker, ahead[0])
-                return when_queue_is_full(run.options, run.key, decision)
+                if (outcome := _give_up(run, decision, blocker, ahead)) is not None:
+                    return outcome
+                decision = replace(decision, waiting_max=None)
     return requeue(run.options, SingletonConflict(run.key, reason="no more tasks can wait for this key"))
 
 
@@ -346,12 +342,21 @@ def _is_queue_full(waiting_max: int, *, ahead: int, idle: int, idle_before: int)
     return ahead + idle == _REVOKED_CHECKS_MAX and idle == idle_before
 
 
-def _leave_spare(run: Run, blocker: Blocker | None, waiting_id: str) -> None:
-    """Park a spare if the skipped call relies on the waiting task with this id."""
-    if blocker is None or blocker.is_foreign:
-        return
-    if run.options.rules.merges_waiting:
-        _ask(run, turn_queue="", to_park=parking.spare_wait(run.task, run.demand, waiting_id))
+def _give_up(run: Run, waiting: Outcome, blocker: Blocker | None, ahead: list[str]) -> Outcome | None:
+    """Return the outcome of a message that finds these tasks waiting; None if it has to wait, too, to get a result."""
+    outcome: Outcome | None = when_queue_is_full(run.options, run.key, waiting)
+    if not run.options.rules.merges_waiting:
+        return outcome
+
+    if joining.wants_result(run):
+        if not replies.are_forwarded(run.task):
+            return joining.join_waiting(run, ahead)
+        outcome = joining.subscribe_to_waiting(run, ahead[0])
+        if outcome is None or ahead[0] not in _count_waiting(run)[1]:
+            return None
+    if blocker is not None and not blocker.is_foreign:
+        _ask(run, turn_queue="", to_park=parking.spare_wait(run.task, run.demand, ahead[0]))
+    return outcome
 
 
 def _always_waits(run: Run, message: Message) -> bool:
@@ -376,6 +381,8 @@ def _overtakes(run: Run) -> bool:
     ignores_queue = is_replaceable or run.options.rules.conflict != "wait"
     if needs_only_own_key and ignores_queue:
         return True
+    if JOINED_HEADER in run.headers:  # its requeues were no waits for the lock
+        return False
     return run.other_requeues >= _REQUEUES_BEHIND_MAX
 
 
@@ -388,9 +395,8 @@ def _use_turn(run: Run) -> str:
         return ""  # the turn at a workflow's lock ends when the body takes that lock
 
     turn_queue = header.waiting_queue
-    # A stand-in that has joined a holder has waited outside the queue of its key, so it goes after the tasks in that queue.
-    is_joined_stand_in = STAND_IN_HEADER in run.headers and JOINED_HEADER in run.headers
-    if header.expired or is_joined_stand_in:
+    # A message that has joined a task has waited outside the queue of its key, so it goes after the tasks in that queue.
+    if header.expired or JOINED_HEADER in run.headers:
         turn_queue = ""
     for queue in turn_queues(run.headers) - {turn_queue}:
         parking.unpark(run.task, queue)
@@ -467,7 +473,7 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
         path=parking.parking_path(run.task.app),
         key=run.demand.waiting_queue,
         id=parked_id,
-        owner=NO_OWNER,
+        owner=_owner_of(run),
         needs=needs,
         turn=turn_queue,
         overtakes=_overtakes(run),
@@ -482,6 +488,16 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
         sleep_ms_max=sleep_ms_max,
         called=() if run.call_time is None else run.call_time.moments,
     )
+
+
+def _owner_of(run: Run) -> Owner:
+    """Return the owner of the run's locks, which tells duplicates if they cannot expect the usual result."""
+    if not run.options.rules.reserves:
+        return NO_OWNER
+    kind = ResultKind.of_call(run.task, run.request.id, ignores_result=ignores_result(run.task, run.request))
+    if kind is None:
+        return NO_OWNER
+    return Owner(kind.host_of_holder(run.task.app.coord_link.settings.project), pid=0)
 
 
 def _message_lock(run: Run) -> str:
@@ -535,6 +551,8 @@ def _message_of(run: Run) -> Message:
         now=time.time(),
         deadline=deadline,
         has_waited=has_waited,
+        has_joined=JOINED_HEADER in run.headers,
+        is_step=_is_step(run),
         is_retry=bool(request.retries),
         is_repeat=run.is_repeat,
         is_resent=is_resent,
@@ -547,6 +565,14 @@ def _message_of(run: Run) -> Message:
         has_one_need=run.demand.has_one_need,
         workflow=_needed_workflow_lock(run),
     )
+
+
+def _is_step(run: Run) -> bool:
+    """Whether the message is a part of a canvas.  A callback has a parent, but unlike a task's own call, it has no reservation."""
+    request = run.request
+    if request.chain or request.callbacks or request.chord or request.group:
+        return True
+    return bool(request.parent_id) and RESERVATION_HEADER not in run.headers
 
 
 def _needed_workflow_lock(run: Run) -> str:
@@ -605,6 +631,8 @@ def _check_own_holders(run: Run, blocker: Blocker, need: Need, oldest: Owner) ->
         if project.is_other(other):
             return replace(blocker, holder=None, is_foreign=True, shares_queue=other.app == project.app)
 
+    if blocker.kind is BlockerKind.KEY and run.headers.get(FOLLOWS_HEADER) == oldest.label:  # that run has called it
+        return replace(blocker, is_ending=True)
     if not checks_ending:
         return blocker
     holders = [owner.label for owner in owners]

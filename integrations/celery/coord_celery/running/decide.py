@@ -6,7 +6,8 @@
     fail    it fails with `SingletonConflict`
 
 These options apply only to a *conflict*: another task really has the lock, or tasks fill the limit.  A holder that has finished its
-work is no conflict (`ending.py`).  Neither is a rate, a pause or a task whose turn it is.  In these cases the message waits.
+work is no conflict (`ending.py`), and neither is the run that has made the call, a rate, a pause or a task whose turn it is.  In
+these cases the message waits.
 
 If the broker delivers a task again while it runs, the second delivery is parked, whatever the options say.  It is deleted when the
 first one has ended, and runs if the first one's process dies.
@@ -114,6 +115,10 @@ class Message:
     #: When its `wait_timeout` ends, if it has waited before.
     deadline: float | None = None
     has_waited: bool = False
+    #: Whether it has waited for another task's result, and not in the queue of its key.
+    has_joined: bool = False
+    #: Whether it is a part of a canvas.
+    is_step: bool = False
     is_retry: bool = False
     #: Whether coord has stopped its task, and sent it again.
     is_repeat: bool = False
@@ -150,7 +155,7 @@ class Blocker:
     path: str
     kind: BlockerKind
     holder: str | None = None
-    #: Whether a holder has finished its work.
+    #: Whether a holder has finished its work, or has made this call.
     is_ending: bool = False
     #: Whether the holder belongs to another project (`config/project.py`), and so is no duplicate.
     is_foreign: bool = False
@@ -276,6 +281,8 @@ def _waiting_max(options: GuardOptions, message: Message, blocker: Blocker, poli
         return None
     if blocker.kind is BlockerKind.SHARED:
         return options.rules.waiting_at_limit_max if policy == "wait" else None
+    if message.is_step and options.rules.merges_waiting:
+        return None
     if policy == "wait":
         return options.rules.waiting_max
     if policy == "join":
@@ -287,7 +294,9 @@ def _waiting_max(options: GuardOptions, message: Message, blocker: Blocker, poli
 
 def _is_never_skipped(message: Message, blocker: Blocker, policy: str) -> bool:
     """Whether the message waits, however many other tasks wait already."""
-    if message.is_retry or message.is_repeat or message.has_waited or message.is_unchecked:
+    if message.is_retry or message.is_repeat or message.is_unchecked:
+        return True
+    if message.has_waited and not message.has_joined:
         return True
     # The task that waits may be the first message of a task that was sent again, or belong to the other project.
     if message.is_resent or blocker.shares_queue:

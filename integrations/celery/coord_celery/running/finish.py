@@ -219,7 +219,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     if state is None or run.is_inline:
         return
     if state in states.READY_STATES:
-        replies.forward(run.task, run.task_id, state, result, run.request.reply_to)
+        replies.forward(run.task, run.task_id, state, result, replies.answered_queue(run.task, run.request))
 
 
 def _is_exiting(run: Run, state: str | None) -> bool:

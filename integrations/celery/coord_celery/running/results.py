@@ -19,7 +19,8 @@ from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster.paths import reservation_path
 from coord_celery.errors import SingletonConflict, SingletonError
 from coord_celery.messages.headers import may_share_id
-from coord_celery.reservations.reservation import QueuedTask
+from coord_celery.reservations.read_first import Reads
+from coord_celery.reservations.reservation import find_queued
 from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
@@ -110,13 +111,11 @@ def without_overwriting(run: Run, outcome: Outcome) -> Outcome:
     return outcome
 
 
-def is_queued(run: Run, task_id: str) -> bool:
-    """Whether the task with this id has reserved the key of the run."""
-    stored = run.task.app.coord_link.client().value(reservation_path(run.task.name, run.key)).get()
-    if stored is None:
-        return False
-    queued = QueuedTask.decode(stored.value)
-    return queued is not None and queued.task_id == task_id
+def is_queued(run: Run, task_id: str, path: str = "") -> bool:
+    """Whether the task with this id has reserved the key of the run.  `path`: where, if not at the key's `reservation_path`."""
+    link = run.task.app.coord_link
+    found = find_queued(Reads(link.client()), path or reservation_path(run.task.name, run.key), link.settings.project)
+    return found.task_id == task_id
 
 
 def result_of(run: Run, task_id: str) -> Outcome | None:

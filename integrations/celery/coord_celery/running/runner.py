@@ -79,6 +79,15 @@ def own_run(task: Guarded) -> Run | None:
     return current(task) or getattr(task, "coord_run", None)
 
 
+def ids_of_callers(task: Guarded) -> list[str]:
+    """Return the ids of the task's runs for which this thread may work, the outermost first."""
+    runs = (*_runs.stack, getattr(task, "coord_run", None))
+    ids = [run.task_id for run in runs if run is not None and run.task.name == task.name]
+    if not _runs.stack and task.app.coord_link.role is Role.POOL_PROCESS:  # its only task has started this thread
+        ids += map(str, _traced)
+    return ids
+
+
 def self_of_run(task: Guarded, run: Run | None) -> Guarded:
     """Return the `self` for the body of one run.  It shares all attributes with the task, also those that the body sets."""
     own_self: Guarded = object.__new__(type(task))

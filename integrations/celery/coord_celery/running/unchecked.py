@@ -18,13 +18,14 @@ from celery import states
 from msgspec.structs import replace
 
 from coord_celery.cluster.cleanup import cleanup
-from coord_celery.cluster.paths import project_path, reservation_path
+from coord_celery.cluster.paths import reservation_path
 from coord_celery.config.project import Project
 from coord_celery.errors import SingletonConflict
-from coord_celery.messages.headers import CALL_TIME_HEADER, RECEIVED, Reservation, message_id_of, original_id
+from coord_celery.messages.headers import CALL_TIME_HEADER, RECEIVED, message_id_of, original_id
 from coord_celery.reservations import call_time
 from coord_celery.reservations.call_time import CallTime
-from coord_celery.reservations.reservation import LATER_S, QueuedTask, withdraw_for_message
+from coord_celery.reservations.read_first import Reads
+from coord_celery.reservations.reservation import LATER_S, KeyTaken, QueuedTask, find_queued, withdraw_for_message
 from coord_celery.running.decide import Action, Outcome, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.running.standing_in import end_as_duplicate
@@ -80,7 +81,7 @@ def check(run: Run) -> Outcome | None:
     _settle_reservation(run)
     if run.call_time is None:
         return None
-    _, _, queued = _read_reservation(run)
+    queued = _find_queued(run, reservation_path(run.task.name, run.key)).queued
     if queued is None or not _goes_first(queued):
         return None
 
@@ -115,23 +116,15 @@ def _settle_reservation(run: Run) -> None:
     with suppress(errors.LimitExceeded):
         link.client().value(reservation.path).compare_and_set(0, b"", ttl=2 * link.settings.cluster.ttl_ms / 1000)
 
-    path, version, queued = _read_reservation(run)
-    if queued is not None and original_id(queued.message_id) == message_id:
-        run.reservation = Reservation(path, version)
+    found = _find_queued(run, reservation.path)
+    if found.queued is not None and original_id(found.queued.message_id) == message_id:
+        run.reservation = found.reservation
         run.call_time = None
 
 
-def _read_reservation(run: Run) -> tuple[str, int, QueuedTask | None]:
-    """Return the path, the version and the content of this project's reservation of the run's key."""
+def _find_queued(run: Run, path: str) -> KeyTaken:
     link = run.task.app.coord_link
-    project = link.settings.project
-    first_path = reservation_path(run.task.name, run.key)
-    for path in (first_path, project_path(first_path, project.name)):
-        stored = link.client().value(path).get()
-        queued = None if stored is None else QueuedTask.decode(stored.value)
-        if stored is not None and queued is not None and not project.is_other(queued.project):
-            return path, stored.version, queued
-    return first_path, 0, None
+    return find_queued(Reads(link.client()), path, link.settings.project)
 
 
 def end_as_served(run: Run, server: Owner) -> Outcome | None:

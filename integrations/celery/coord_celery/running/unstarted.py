@@ -65,7 +65,7 @@ def abandon(
         for queue in turns:
             app.coord_link.client().parking(parking_path(app)).unpark(queue, parked_id_of(request))
         if is_forwarded:
-            replies.forward(task, str(request.id), state, error, request.reply_to)
+            replies.forward(task, str(request.id), state, error, replies.answered_queue(task, request))
 
     has_claims = bool(reservation or ticket or unticketed or turns)
     if has_claims or is_forwarded:
@@ -82,7 +82,7 @@ def _request_of(fields: dict[str, Any]) -> Context:
     headers = fields.get("headers")
     if not isinstance(headers, dict):
         headers = {}
-    names = ("id", "retries", "replaced_task_nesting", "reply_to")
+    names = ("id", "retries", "replaced_task_nesting", "reply_to", "ignore_result")
     known = {name: fields[name] for name in names if name in fields}
     return Context(known, headers=headers | own_headers(fields))
 

@@ -31,7 +31,7 @@ from coord_celery.messages.headers import MONITORED_HEADER, TENANT_HEADER, TICKE
 from coord_celery.messages.task_message import queue_of
 from coord_celery.publishing.many import publish_many
 from coord_celery.publishing.monitored import is_monitored
-from coord_celery.publishing.publish import GUARDED_OPTION, is_in_apply_async
+from coord_celery.publishing.publish import GUARDED_OPTION
 from coord_celery.publishing.status import StatusQuery, TaskStatus
 from coord_celery.running import ending, runner
 from coord_celery.running.run_state import Guarded, Run
@@ -269,11 +269,7 @@ class GuardedTask(Task):  # type: ignore[misc]
             options["headers"] = {**headers, MONITORED_HEADER: True}
 
         # Celery passes the call to `app.send_task`, where `publishing.publish.send_call` checks for duplicates.
-        token = is_in_apply_async.set(True)
-        try:
-            result = super().apply_async(args, kwargs, task_id=task_id, **{GUARDED_OPTION: True, **options})
-        finally:
-            is_in_apply_async.reset(token)
+        result = super().apply_async(args, kwargs, task_id=task_id, **{GUARDED_OPTION: True, **options})
         if options.get("retries"):
             runner.on_successor_sent(self, task_id)
         return result

@@ -11,8 +11,9 @@ tasks behind it wait for it only for its `grace_ms`, which is short unless its o
 If a process dies between two steps, the broker has the message, or the cluster, or both.  If both have it, the task may be
 delivered twice.  The second copy is dropped (`messages/copies.py`).
 
-A *spare* is a call that was skipped because another task waits.  It is parked behind that task, as a new call without a result.
-That task removes it when it starts.  So the spare runs only if the task is revoked, expires or fails before its start.
+A *spare* is a call that was skipped because another task waits, and does not join that task.  It is parked behind that task, as a
+new call without a result.  That task removes it when it starts.  So the spare runs only if the task is revoked, expires or fails
+before its start.
 
 The lot can also have stored tasks of release 0.4, which parked all tasks with `Park`, under other keys.  An ordered queue waits
 until such a queue of its lock is empty, and a grant ends the turns of both (`AcquireAll.turn`, `Wait.done`).
