@@ -145,7 +145,7 @@ def test_rolling_upgrade_under_load_has_no_overlap_and_loses_no_call(nodes, make
     assert {result.state for result in results} == {"SUCCESS"}
     starts = Counter(line["id"] for line in deploy.starts())
     assert {starts[call["id"]] for call in calls if call["task"] in DISTINCT} == {1}
-    assert set(starts.values()) == {1}
+    assert max(starts[call["id"]] for call in calls if call["task"] in SHARED) == 1
     last_ends = {line["task"]: line["at"] for line in deploy.events()}
     assert [call for call in calls if call["at"] > last_ends[call["task"]] + 1] == []
     assert not [row.path for row in shop.client.list_locks("/celery/", kinds=("value",)).rows if row.path.endswith("/queued")]

@@ -65,6 +65,24 @@ def test_call_does_not_run_after_a_newer_one_of_this_release(declare, ran, optio
     assert (ran, old.state) == (["new"], states.SUCCESS)
 
 
+@KINDS
+def test_call_with_an_old_key_does_not_run_after_a_newer_one(declare, ran, monkeypatch, options, call):
+    monkeypatch.setitem(globals(), "BASE", "/celery/singleton/sync/its old key")
+    test_call_does_not_run_after_a_newer_one_of_this_release(declare, ran, options, call)
+
+
+def test_message_that_has_missed_its_window_does_not_run(app, declare, ran):
+    """Its publisher has sent the call again, in the next window."""
+    sync = declare(debounce=0.001)
+    first = debounced(sync, "first")
+    ticket = app.coord_link.client().value(f"{BASE}/windows").get().version
+    run_all(sync)
+    send(sync, "missed", first.id, {"coord_window": f"{ticket} {BASE}/windows", "coord_given_id": True})
+    debounced(sync, "again")
+    run_all(sync)
+    assert (ran, first.result) == (["first", "again"], "first")
+
+
 def test_steady_replaceable_calls_behind_a_backlog_still_run(declare, ran):
     sync = declare(on_duplicate="replace")
     replaceable(sync, "0")

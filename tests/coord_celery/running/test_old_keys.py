@@ -15,7 +15,6 @@ from coord_celery.worker import old_workers
 from coord_celery.worker.membership import WorkerInfo
 from coord_celery.worker.old_workers import OldWorkerWatch
 
-import coord_core
 from coord_core import Client, errors
 from tests.coord_celery.queued import dispatch, parked, run, run_all, run_next, take
 
@@ -27,7 +26,7 @@ OLD_LOCK, OLD_PERMITS = lock_path("login", OLD_KEY), permits_path("login", OLD_K
 @pytest.fixture
 def client(app):
     """The client of the other workers."""
-    with coord_core.connect(app.conf.coord_url) as client:
+    with Client(app.coord_link.settings.cluster) as client:
         yield client
 
 

@@ -6,7 +6,7 @@ all others.  But it does not know them as pending.  So a worker reads the value,
 
 import json
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -58,6 +58,11 @@ class UnticketedCall:
         """A retry that its publisher has found replaced has the version 0."""
         return Ticket(pending_path_beside(self.path), max(1, self.version), self.has_window)
 
+    def ticket_beside(self, path: str) -> Ticket:
+        """Return the ticket among the calls of the key to which `path` belongs.  The call's key may have changed since 0.9."""
+        ticket = self.ticket
+        return replace(ticket, path=f"{path.rpartition('/')[0]}/{ticket.path.rpartition('/')[2]}")
+
     def find_successor(self, client: Client, task_id: str, message_id: str) -> str | None:
         """Return the task id of a later call that runs in place of this one.  That call is then replaced no more."""
         version, fields = self._read(client)
@@ -76,8 +81,13 @@ class UnticketedCall:
                 if window.get("due", 0) <= time.time():
                     window["is_sealed"] = True
                 return task_id
-        has_started = fields.get("started_id") == task_id and fields.get("started", 0) > self.version
-        return task_id if has_started else None
+        if fields.get("started_id") != task_id:
+            return None
+        started = fields.get("started", 0)
+        # If the window has closed while the message was sent, its publisher has sent the call again, in the next window.
+        has_next_window = any(window.get("ticket", 0) > self.version for window in windows_in(fields))
+        was_sent_again = started < self.version and has_next_window
+        return task_id if started > self.version or was_sent_again else None
 
     def _successor_in_reservation(self, fields: dict[str, Any], version: int, message_id: str) -> str | None:
         if "task_id" not in fields or fields.get("number") == message_id or 0 < fields.get("turn", 0) <= self.version:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from celery.backends.base import DisabledBackend
 
 from coord_celery.adapter.request import Revoked
+from coord_celery.cluster.paths import reservation_path
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.errors import SingletonConflict
 from coord_celery.messages.copies import may_be_redelivered
@@ -26,6 +27,7 @@ def check_unticketed(run: Run) -> Outcome | None:
     """Return the outcome of a message that release 0.9 has queued and replaced."""
     if run.unticketed is None:
         return None
+    run.ticket = run.unticketed.ticket_beside(reservation_path(run.task.name, run.key))
     client = run.task.app.coord_link.client()
     successor = run.unticketed.find_successor(client, run.task_id, message_id_of(run.request) or "")
     if successor is None:
