@@ -11,6 +11,7 @@ from coord_celery import Limit, LockLost, SingletonConflict, SingletonTask, limi
 from coord_celery.cluster.paths import app_path, lock_path, permits_path
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import parking_path
+from coord_celery.waiting.refused import RefusedTasks
 from coord_celery.worker import old_workers
 from coord_celery.worker.membership import WorkerInfo
 from coord_celery.worker.old_workers import OldWorkerWatch
@@ -235,6 +236,15 @@ def test_loss_of_the_old_lock_is_reported_without_its_key(declare, client, shown
     result = call(declare(during=lose))
     assert isinstance(result.result, LockLost)
     assert PASSWORD not in shown(result)
+
+
+def test_refusal_of_a_task_that_has_waited_for_an_old_key_is_logged_without_it(app, client, shown):
+    lot = client.parking(parking_path(app))
+    lot.park(f"{OLD_LOCK} next", "id", b"damaged", lock=OLD_LOCK)
+    with lot.consume() as pieces:
+        RefusedTasks(app, client).add(next(pieces), "it cannot be read")
+    assert "task id, which waited for /celery/singleton/login/..., is refused" in shown()
+    assert PASSWORD not in shown()
 
 
 # --- the worker's answer ----------------------------------------------------------------------------------------------------------

@@ -70,6 +70,7 @@ _EMPTY = "*"
 _TASK_PATH = re.compile(
     r"(.*)/celery/(?:singleton|limited)/([^/]+)/([^/]+)/(lock|queued|pending|windows|permits|rate)(?:@\d+)?(?:-[0-9a-f]{12})?"
 )
+_TASK_PREFIX = re.compile(r"/celery/(?:singleton|limited)/[^/]+/")
 _SHARED_RATE_PATH = re.compile(r"(.*)/celery/shared/([^/]+)/([^/]+)/rate")
 _INTERNAL_PATH = re.compile(
     r".*/celery/(apps/[^/]+/(porter|outbox-[0-9a-f]{12}|called/[^/]+/lock|(refused|waiting-[0-9a-f]{12})/lock)|workflows/[^/]+/.+)"
@@ -116,6 +117,12 @@ def shared_rate_path(name: str, key: str | None) -> str:
 def waiting_queue_of(path: str, digest: str = "next") -> str:
     """Return the key of a queue of tasks whose first need is at `path`.  `Park` uses the path itself."""
     return f"{path} {digest}"
+
+
+def without_key(queue: str) -> str:
+    """Return a waiting queue for the log.  It is cut before a task's key, which shows secrets if it is one of release 0.9."""
+    found = _TASK_PREFIX.match(queue)
+    return queue if found is None else f"{found[0]}..."
 
 
 def limit_of_rate(path: str) -> str | None:

@@ -17,7 +17,7 @@ from coord_celery.adapter.remote_control import ask_workers
 from coord_celery.adapter.request import prefetched_here, runs_tasks
 from coord_celery.brokers import connections
 from coord_celery.brokers.rabbitmq.adapter.confirms import without_confirmations
-from coord_celery.cluster.paths import is_lock_of
+from coord_celery.cluster.paths import is_lock_of, without_key
 from coord_celery.messages.task_message import TaskMessage, queue_of
 from coord_celery.waiting.parking import keys_of, parking_path
 from coord_celery.watching.reports.queue_lengths import QueueLengths
@@ -91,7 +91,7 @@ class LostTurns(Watch):
 
             if self._lot.call_next(key).missing:
                 problem = "has not come back from the broker, and may be lost; the next one goes on"
-                logger.warning("the task that has waited for %s (id %s) %s", key, sent.task_id, problem)
+                logger.warning("the task that has waited for %s (id %s) %s", without_key(key), sent.task_id, problem)
 
     def _overdue_messages(self) -> dict[str, _SentMessage]:
         """Update `_sent` from the cluster, and return the messages that were sent at least `LOST_S` ago, by their keys."""

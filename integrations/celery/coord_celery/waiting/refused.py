@@ -14,7 +14,7 @@ from typing import Any
 from celery import Celery
 
 from coord_celery.brokers import connections
-from coord_celery.cluster.paths import app_path, listed_paths, project_path
+from coord_celery.cluster.paths import app_path, listed_paths, project_path, without_key
 from coord_celery.config.project import Project
 from coord_celery.messages.headers import PARKED_HEADER, PROJECT_HEADER
 from coord_celery.messages.signing import Keyring
@@ -126,9 +126,8 @@ class RefusedTasks:
 
     def add(self, parked: Piece, why: str) -> None:
         """Refuse a task whose turn it is, and give the turn to the next task of its key."""
-        logger.error(
-            "task %s, which waited for %s, is refused: %s; see `celery -A APP coord refused ls`", parked.id, parked.key, why
-        )
+        queue = without_key(parked.key)
+        logger.error("task %s, which waited for %s, is refused: %s; see `celery -A APP coord refused ls`", parked.id, queue, why)
         try:
             self._tasks.add(parked)
         except TaskRefused as error:
