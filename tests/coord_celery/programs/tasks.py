@@ -115,6 +115,13 @@ class Catches(Task):
             return
 
 
+def wrapper_of(task):
+    def wrapper(*args, **kwargs):
+        return task(*args, **kwargs)
+
+    return wrapper
+
+
 def declare(name, body, **options):
     return singleton_task(app, name=name, shared=False, limits=DISK, **options)(body)
 
@@ -133,8 +140,7 @@ limited_task(app, name="limited", shared=False, limit=2, limits=DISK)(work)
 limited_task(app, name="rate", shared=False, rate_limit="100/s")(work)
 singleton_task(app, name="neighbour", shared=False)(work)
 singleton_task(app, name="starts", shared=False)(start_programs)
-if os.environ.get("SHOP_START_METHOD") != "spawn":  # Celery itself refuses two decorators in a spawned process
-    app.task(name="stacked", shared=False)(declare("below", work))
+app.task(name="stacked", shared=False)(wrapper_of(declare("below", work)))
 app.task(name="plain", shared=False)(work)
 app.task(name="plain_autoretry", shared=False, autoretry_for=(Exception,), default_retry_delay=86400)(work)
 app.task(name="plain_variables", shared=False)(variables)
