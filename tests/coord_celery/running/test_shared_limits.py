@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery, Task, chain, states
 from celery.concurrency import solo
-from coord_celery import Limit, LimitedTask, SingletonConflict, SingletonTask, limited_task, singleton_task
+from coord_celery import KeyArgumentError, Limit, LimitedTask, SingletonConflict, SingletonTask, limited_task, singleton_task
 from coord_celery.bootsteps import CoordStep
 from coord_celery.definition.limit import starts_a_second
 from coord_celery.waiting.parking import parking_path
@@ -372,9 +372,11 @@ def test_task_fails_if_the_argument_of_a_key_is_missing(app, ran):
     def pull(**given):
         ran.append(given)
 
-    result = pull.delay(project="shop")
+    with pytest.raises(KeyArgumentError, match="needs the argument repo"):
+        pull.delay(project="shop")
+    result = app.send_task("pull", kwargs={"project": "shop"})
     run_next(pull)
-    assert (type(result.result), ran) == (TypeError, [])
+    assert (type(result.result), ran) == (KeyArgumentError, [])
 
 
 def test_tasks_share_a_rate_and_one_key_does_not_use_up_the_rate_of_all(make, ran):

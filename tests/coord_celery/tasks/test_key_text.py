@@ -82,6 +82,10 @@ def full_by_keyword(function):
     return call
 
 
+def full_by_reading(function):
+    return functools.wraps(function)(lambda user, **kwargs: function(user, kwargs.get("full", True)))
+
+
 def full_by_parameter(function):
     return functools.wraps(function)(lambda user, full=True: function(user, full))
 
@@ -92,7 +96,7 @@ def test_default_is_that_of_the_parameter_which_gets_the_argument():
     assert key(task, 5, 1) == "user=5,page=1"
 
 
-@pytest.mark.parametrize("decorator", [full_by_keyword, full_by_parameter])
+@pytest.mark.parametrize("decorator", [full_by_keyword, full_by_parameter, full_by_reading])
 def test_default_of_the_body_does_not_count_if_a_wrapper_has_another(decorator):
     task = declare(decorator(lambda user, full=False: None))
     assert key(task, 7) != key(task, 7, full=False)

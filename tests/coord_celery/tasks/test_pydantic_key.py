@@ -126,6 +126,7 @@ class Visit(BaseModel):
     tags: set[str] = Field(default_factory=set)
     languages: list[str] = Field(default_factory=lambda: ["en"])
     owner: Customer = Field(default_factory=Customer)
+    payer: Customer = Customer()
     guests: list[Customer] = []
     pet: Cat | Dog | None = None
     price: Decimal = Decimal(0)
@@ -147,7 +148,7 @@ WHOLE_MODEL = pytest.mark.parametrize("options", [{}, {"unique_on": "visit"}, {"
 #: Each row has the spellings of one model.
 SPELLINGS = [
     [{}, {"id": "7"}, {"tags": [], "languages": ["en"], "owner": {"name": "Ann"}, "guests": [], "price": "0.00", "at": None}],
-    [{"id": 8}],
+    [{"id": 8}, {"id": 8, "payer": {}}, {"id": 8, "payer": {"name": "Ann"}}],
     [{"tags": ["a", "b"]}, {"tags": ["b", "a", "a"]}],
     [{"guests": [{}]}, {"guests": [{"name": "Ann"}]}],
     [{"pet": {"kind": "cat"}}],

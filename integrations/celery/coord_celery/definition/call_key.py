@@ -52,7 +52,9 @@ _SCHEMA_APP = "tenant_schemas_celery.app"
 #: The serializers that change neither text, numbers and None, nor the order of keyword arguments.
 _EXACT_SERIALIZERS = ("json", "pickle", "msgpack")
 
-_PASS_BY_NAME = "pass the arguments by name, as in delay({name}=...), or give a function of the caller's arguments as key"
+_PASS_BY_NAME = (
+    "pass it by name, as in delay({name}=...), or give a function of the caller's arguments, as in key=lambda *args, **kwargs: ..."
+)
 
 
 class KeyInternals(Protocol):
@@ -231,7 +233,7 @@ def _refuse_guess(places: Places, sources: Mapping[str, Source], *, is_shared: b
         return
     raise KeyArgumentError(
         f"a key or a limit needs the argument {guessed[0]}, but coord cannot see where {places.doubtful_wrapper} passes the"
-        f" positional arguments: {_PASS_BY_NAME.format(name=guessed[0])}, such as key=lambda *args, **kwargs: args[0]"
+        f" positional arguments: {_PASS_BY_NAME.format(name=guessed[0])}"
     )
 
 

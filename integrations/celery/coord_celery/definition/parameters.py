@@ -24,7 +24,7 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from coord_celery.definition.models import texts_of_default
-from coord_celery.definition.pass_through import method_passes_through, passes_through
+from coord_celery.definition.pass_through import is_of_known_package, method_passes_through, passes_through
 from coord_celery.definition.values import digest_of, is_secret_name
 from coord_celery.definition.wrappers import (
     Forwarding,
@@ -189,7 +189,8 @@ class _Layer:
         if self.forwarding is None:
             return set()
         names = {*self.forwarding.keywords, *self.forwarding.removed}
-        if self.forwarding.hides_keywords and inspect.isfunction(self.function):
+        is_of_user = inspect.isfunction(self.function) and not is_of_known_package(self.function)
+        if self.forwarding.hides_keywords and is_of_user:
             names |= texts_of(self.function)
         return names
 
@@ -336,6 +337,7 @@ class _ArgumentTrace:
                 self.may_have_moved = True
             self._supplied |= layer.may_supply()
             if forwarding.positional is not None:
+                self._record_own_reads(forwarding, bound)
                 args, kwargs = _forwarded_arguments(forwarding, bound, is_thorough=is_thorough)
                 continue
 
@@ -376,6 +378,15 @@ class _ArgumentTrace:
         if isinstance(source, Given) and parameter is not None:
             has_unknown_default = is_guess or name in self._supplied
             self.defaults.setdefault(source, Parameter.empty if has_unknown_default else source.default)
+
+    def _record_own_reads(self, forwarding: Forwarding, bound: _Binding) -> None:
+        """An argument that a wrapper reads, as in `kwargs.get("full", True)`, does not have the default of a later parameter."""
+        for passed in (*(forwarding.positional or ()), *forwarding.keywords.values()):
+            if isinstance(passed, Rest):
+                continue
+            source = bound.named.get(passed.name) if isinstance(passed, Named) else _origin_of(passed, bound)
+            if isinstance(source, Given) and isinstance(source.place, str):
+                self.defaults.setdefault(source, Parameter.empty)
 
     def _is_known_as(self, name: str, source: Source) -> bool:
         """Return whether an earlier wrapper has a parameter with this name and this origin."""

@@ -38,7 +38,7 @@ def passes_through(wrapper: Any, target: Any) -> bool:
         return _wrapt_passes_through(wrapper._self_wrapper, target)  # noqa: SLF001 - an attribute of wrapt
 
     function = code_of(wrapper)
-    if _is_known(function or wrapper):
+    if is_of_known_package(function or wrapper):
         return True
     if function is None:
         return False
@@ -52,7 +52,7 @@ def passes_through(wrapper: Any, target: Any) -> bool:
 
 def method_passes_through(method: FunctionType, task_class: type) -> bool:
     """Return whether the `__call__` of a task class is known to pass on its own positional arguments."""
-    if _is_known(method):
+    if is_of_known_package(method):
         return True
     names = _positional_names(method)
     if not names:
@@ -63,7 +63,7 @@ def method_passes_through(method: FunctionType, task_class: type) -> bool:
 def _wrapt_passes_through(function: Any, target: Any) -> bool:
     """`function` has the parameters `(wrapped, instance, args, kwargs)`, under any names."""
     function = getattr(function, "__func__", function)
-    if _is_known(function):
+    if is_of_known_package(function):
         return True
     if type(function) is not FunctionType or function.__code__.co_argcount < 4:
         return False
@@ -71,7 +71,7 @@ def _wrapt_passes_through(function: Any, target: Any) -> bool:
     return _Scope(function, target, {wrapped: target}, [], args).proves()
 
 
-def _is_known(value: Any) -> bool:
+def is_of_known_package(value: Any) -> bool:
     """Return whether a module, function, class or instance belongs to one of the known packages."""
     if isinstance(value, ModuleType):
         module = value.__name__
@@ -128,7 +128,7 @@ class _Scope:
                 continue
 
             helper = self._value_of(call.func)
-            if self._is_of_known_package(call.func):
+            if self._is_from_known_package(call.func):
                 yield from self._verdicts_of_known_helper(call)
             elif helpers_left and (scope := self._scope_of_helper(call, helper)):
                 yield from scope._verdicts(helpers_left=helpers_left - 1)  # noqa: SLF001 - of this class
@@ -236,7 +236,7 @@ class _Scope:
     def _is_target(self, node: ast.expr) -> bool:
         return self._value_of(node) is self._target
 
-    def _is_of_known_package(self, node: ast.expr, depth: int = 0) -> bool:
+    def _is_from_known_package(self, node: ast.expr, depth: int = 0) -> bool:
         """Return whether an expression is a member of a known package, or is made by one, such as `retry(tries=3)`."""
         if depth > _VARIABLES_MAX:
             return False
@@ -244,14 +244,14 @@ class _Scope:
         if value is not None:
             if isinstance(value, MethodType):
                 value = value.__func__
-            return _is_known(value) and not isinstance(value, functools.partial)  # a partial runs the user's function
+            return is_of_known_package(value) and not isinstance(value, functools.partial)  # a partial runs the user's function
         match node:
             case ast.Attribute(owner) | ast.Call(owner):
-                return self._is_of_known_package(owner, depth + 1)
+                return self._is_from_known_package(owner, depth + 1)
             case ast.Name(name):
                 match self._bindings.get(name):
                     case [ast.expr() as only]:
-                        return self._is_of_known_package(only, depth + 1)
+                        return self._is_from_known_package(only, depth + 1)
         return False
 
     def _value_of(self, node: ast.expr | None, depth: int = 0) -> Any:
@@ -271,7 +271,7 @@ class _Scope:
             case ast.Attribute(owner, attribute):
                 return self._attribute_of(self._value_of(owner, depth + 1), attribute)
             case ast.Call(decorator, [argument]) if self._value_of(argument, depth + 1) is self._target:
-                is_same_call = self._is_of_known_package(decorator, depth + 1)  # `async_to_sync(function)`
+                is_same_call = self._is_from_known_package(decorator, depth + 1)  # `async_to_sync(function)`
                 return self._target if is_same_call else None
         return None
 
