@@ -4,6 +4,7 @@ import json
 import re
 import sys
 from contextlib import closing
+from urllib.parse import quote
 
 import pytest
 import redis
@@ -104,6 +105,9 @@ def search_everywhere(site):
     for row in client.list_locks("/", kinds=("lock", "semaphore")).rows:
         path = row.path.removeprefix(client.namespace)
         commands += [["locks", "show", path], ["locks", "why", path]]
+        answer = site.console.get(f"/api/v1/{row.kind}s{quote(path)}")
+        assert answer.status == 200, answer.html
+        texts[f"API {path}"] = answer.html
     texts |= {" ".join(words): invoke(app, *words)[1] for words in commands}
     texts["names of values"] = str(client.list_locks("/", kinds=("value",)).rows)
     texts |= {str(log): log.read_text(errors="replace") for log in site.directory.rglob("*.log")}
@@ -159,3 +163,6 @@ def test_password_is_nowhere_in_any_state_of_any_kind_of_task(site):
     until(lambda: "running" not in site.console.states().values(), "the tasks have ended", poll_s=0.3)
     assert invoke(app, "purge", "-f")[0] == 0
     assert leaks_in(search_everywhere(site)) == {}
+
+    events = [json.loads(message.payload) for message in app.coord_link.client().topic("/celery/events").read("earliest", 100)]
+    assert any(WORD in event.get("args", "") for event in events), "handlers get the arguments"
