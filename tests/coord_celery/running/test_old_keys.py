@@ -138,7 +138,7 @@ def test_direct_call_takes_the_old_lock_and_conflicts_at_it(app, declare, client
 # --- conflicts --------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("options", [{}, {"until": "start"}, {"decorator": limited_task, "limit": 1, "unique_on": None}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"until": "start"}, {"decorator": limited_task, "limit": 1, "unique_on": None}])
 @pytest.mark.usefixtures("old_worker")
 def test_call_waits_for_the_run_of_an_old_worker(app, declare, client, ran, shown, options):
     login = declare(**options)
