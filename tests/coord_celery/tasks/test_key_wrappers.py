@@ -322,3 +322,29 @@ def test_key_of_a_limited_task_can_use_an_argument_that_its_class_has_converted(
     work.delay(7)
     run_next(work)
     assert keys == ["h7"]
+
+
+def call_in_shop(function, shop, *args, **kwargs):
+    return function(*args, **kwargs)
+
+
+def call_again(function, *args, **kwargs):
+    return function(*args, **kwargs)
+
+
+@pytest.mark.parametrize(("helper", "is_refused"), [(call_in_shop, True), (call_again, False)])
+def test_key_is_refused_if_one_branch_of_a_decorator_moves_the_arguments(helper, is_refused):
+    def body(account, full=False): ...
+
+    @functools.wraps(body)
+    def wrapper(*args, **kwargs):
+        if kwargs.get("full"):
+            return body(*args, **kwargs)
+        return helper(body, *args, **kwargs)
+
+    task = declare(wrapper, unique_on="account")
+    if is_refused:
+        with pytest.raises(KeyArgumentError):
+            key(task, "north", 7)
+    else:
+        assert key(task, 7) == "account=7"

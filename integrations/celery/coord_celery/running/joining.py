@@ -90,11 +90,11 @@ def _wait_for(run: Run, other: str, holder: str | None) -> Outcome:
         return requeue(run.options, SingletonConflict(run.key, other, "that task has not started yet"))
     # `wait_timeout` limits the wait for a lock.  A duplicate waits for a result instead, as its caller would.
     timeout = run.options.wait_timeout if run.options.rules.conflict == "join" else None
-    return Outcome(Action.JOIN, path=run.lock_path, other=other, timeout=timeout)
+    return Outcome(Action.JOIN, path=run.find_lock_in_use(), other=other, timeout=timeout)
 
 
 def _holder_id(run: Run) -> str | None:
     if not run.options.rules.locks:
         return None
-    holder = run.task.app.coord_link.client().lock(run.lock_path).holder()
+    holder = run.task.app.coord_link.client().lock(run.find_lock_in_use()).holder()
     return None if holder is None else holder.owner.label
