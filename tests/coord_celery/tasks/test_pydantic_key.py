@@ -210,6 +210,40 @@ def test_equal_models_that_pickle_delivers_have_one_key():
     assert task.coord_key([Cat()], {}) != task.coord_key([Dog()], {})
 
 
+class Click(BaseModel):
+    id: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+
+class Cart(BaseModel):
+    items: list[int] = []
+    _coupon: str = ""
+
+
+class Session(BaseModel):
+    cart: Cart = Field(default_factory=Cart)
+
+
+@pytest.mark.parametrize("options", [{}, {"unique_on": "value"}, {"key": "{value}"}], ids=str)
+def test_different_models_that_pickle_delivers_have_different_keys(options):
+    """pickle also sends what the caller has not set: the value of a default factory, and a default that was changed in place."""
+
+    @singleton_task(app, name=uuid.uuid4().hex, shared=False, **options)
+    def task(value): ...
+
+    filled, reduced = Session(), Session()
+    filled.cart.items.append(1)
+    reduced.cart._coupon = "half"
+    values = [Click(), Click(), [Click()], [Click()], Session(), filled, reduced]
+    assert len({task.coord_key([value], {}) for value in values}) == len(values)
+
+
+@pytest.mark.parametrize("key", ["{visit}", "{visit.click}", "{visit.clicks}"])
+def test_default_factory_that_runs_in_each_process_changes_no_key(key):
+    task = task_for(create_model("Clicks", click=Click, clicks=list[Click]), key=key)
+    sent = {"click": {}, "clicks": [{}]}
+    assert task.coord_key([sent], {}) == task.coord_key([sent], {})
+
+
 def test_model_that_equals_the_default_is_left_out():
     @singleton_task(app, shared=False, pydantic=True)
     def greet(number, customer: Customer = Customer(name="Bo")): ...  # noqa: B008 - as people write it

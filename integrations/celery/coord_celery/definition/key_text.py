@@ -202,8 +202,9 @@ def _value_of_path(path: str, values: Mapping[str, Any]) -> Any:
 
 def _text_of_value(value: Any, field: _Field, values: Mapping[str, Any]) -> str:
     """Format a value.  A container that has models or secrets becomes JSON, with a digest for each secret."""
+    is_converted = isinstance(values[_argument_of(field.path or "")], SentModel)
     if is_model(value) and type(value).__str__.__module__.startswith("pydantic."):
-        return _without_secret_members(text_of(fields_of(value)))
+        return _without_secret_members(text_of(fields_of(value, is_converted=is_converted)))
 
     spec = (field.spec or "").format_map(values)
     text = format(_FORMATTER.convert_field(value, field.conversion), spec)
@@ -212,7 +213,7 @@ def _text_of_value(value: Any, field: _Field, values: Mapping[str, Any]) -> str:
     text = without_process_details(text, values.values())
 
     try:
-        state = text_with_models(value)
+        state = text_with_models(value, is_converted=is_converted)
     except TypeError, RecursionError:  # the object has only the text that it formats as
         return digest_of(text) if is_secret_name(text) else text
     hidden = _without_secret_members(state)

@@ -4,8 +4,11 @@ Celery sends a dict in place of a model, and the worker makes a model of it befo
 the same dict on both sides, with Celery's own conversion.  So a key can use an argument like the body does: `{order.id}`.  A key
 can also use it as a dict: `{order[id]}`.
 
-Rule: the text of a model has its validated fields, without those that have their defaults.  So a new field changes no key, and
-neither does a default such as `uuid4()`.  It is not made with `model_dump`, which leaves out some fields and masks others.
+Rule: the text of a model has its validated fields, without those that have their defaults.  So a new field changes no key.  It is
+not made with `model_dump`, which leaves out some fields and masks others.
+
+A *converted* model is one that this process has made of a dict.  Only the fields that the dict has count, because a default such
+as `uuid4()` differs in each process.  pickle sends a whole model, so there all values count.
 
 pydantic is not imported here: if the application has not done that, there are no models.
 """
@@ -136,18 +139,18 @@ def is_secret_value(value: Any) -> bool:
     return hasattr(type(value), "get_secret_value")
 
 
-def text_with_models(value: Any) -> str:
+def text_with_models(value: Any, *, is_converted: bool = False) -> str:
     """Return `text_of` a value, but the same for equal models in it.  Raises `TypeError` if it has none."""
     if type(value) is int:
         return repr(value)
     if type(value) is str:
         return encode(value)
-    return encode(_ModelFinder(objects=True).plain(value))
+    return encode(_ModelFinder(is_converted=is_converted).plain(value))
 
 
-def fields_of(model: Any) -> Any:
+def fields_of(model: Any, *, is_converted: bool = True) -> Any:
     """Return the fields of a model that do not have their defaults, in the types of JSON."""
-    return _FieldConverter(expected=type(model)).plain(model)
+    return _FieldConverter(expected=type(model), is_converted=is_converted).plain(model)
 
 
 def texts_of_default(default: Any) -> frozenset[str]:
@@ -184,17 +187,22 @@ def _field_by_key(model: Any, key: str) -> Any:
 class _ModelFinder(Converter):
     """Converts an argument that may have models in it, as pickle delivers them."""
 
+    def __init__(self, *, is_converted: bool) -> None:
+        super().__init__(objects=True)
+        self._is_converted = is_converted
+
     def _plain_container(self, value: Any) -> Any:
         if type(value) not in (dict, list) and is_model(value):
-            return _FieldConverter(expected=None).plain(value)
+            return _FieldConverter(expected=None, is_converted=self._is_converted).plain(value)
         return super()._plain_container(value)
 
 
 class _FieldConverter(Converter):
     """Converts a model, and the values of its fields."""
 
-    def __init__(self, *, expected: type | None) -> None:
+    def __init__(self, *, expected: type | None, is_converted: bool) -> None:
         super().__init__(objects=True)
+        self._is_converted = is_converted
         #: The one class that a model can have in this place.  Any other has its name in its text.
         self._expected = expected
 
@@ -211,7 +219,7 @@ class _FieldConverter(Converter):
 
     def _plain_container(self, value: Any) -> Any:
         if is_model(value):
-            return self._plain_fields(value, _fields_of_model(value))
+            return self._plain_fields(value, _fields_of_model(value, is_converted=self._is_converted))
         if isinstance(value, Mapping | list | tuple | set | frozenset):
             return super()._plain_container(value)
         if isinstance(value, deque):
@@ -219,7 +227,7 @@ class _FieldConverter(Converter):
         if is_secret_value(value):
             return digest_of(encode(self.plain(value.get_secret_value())))
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            return self._plain_fields(value, _fields_of_dataclass(value))
+            return self._plain_fields(value, _fields_of_dataclass(value, is_converted=self._is_converted))
 
         core = sys.modules["pydantic_core"]
         try:
@@ -251,29 +259,35 @@ class _Field(typing.NamedTuple):
     alias: str | None = None
 
 
-def _fields_of_model(model: Any) -> Iterator[_Field]:
+def _fields_of_model(model: Any, *, is_converted: bool) -> Iterator[_Field]:
     """Yield the fields that do not have their defaults, and the extra ones."""
     given = model.model_fields_set
     for name, field in type(model).model_fields.items():
-        if name not in given:
+        if is_converted and name not in given:
             continue
-        value = getattr(model, name)
-        if not _is_default(value, field.default, field.default_factory):
+        value = getattr(model, name, field.default)  # `model_construct` can leave out a field
+        if not _is_default(value, field.default, field.default_factory, is_converted=is_converted):
             yield _Field(name, value, field.annotation, field.alias)
     for name, value in (model.model_extra or {}).items():
         yield _Field(name, value)
+    if is_converted:
+        return
+    for name, private in model.__private_attributes__.items():
+        value = (model.__pydantic_private__ or {}).get(name, private.default)
+        if not _is_default(value, private.default, private.default_factory, is_converted=False):
+            yield _Field(name, value)
 
 
-def _fields_of_dataclass(instance: Any) -> Iterator[_Field]:
+def _fields_of_dataclass(instance: Any, *, is_converted: bool) -> Iterator[_Field]:
     for field in dataclasses.fields(instance):
         value = getattr(instance, field.name, field.default)
-        if not _is_default(value, field.default, field.default_factory):
+        if not _is_default(value, field.default, field.default_factory, is_converted=is_converted):
             yield _Field(field.name, value, field.type)
 
 
-def _is_default(value: Any, default: Any, factory: Any) -> bool:
+def _is_default(value: Any, default: Any, factory: Any, *, is_converted: bool) -> bool:
     if hasattr(factory, "model_fields"):
-        return type(value) is factory and not fields_of(value)
+        return type(value) is factory and not fields_of(value, is_converted=is_converted)
     if _is_constant(factory):
         default = factory()
     if isinstance(value, bool) != isinstance(default, bool):
