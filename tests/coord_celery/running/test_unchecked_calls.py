@@ -73,6 +73,14 @@ def test_twenty_equal_calls_make_one_run(declare, ran, options, how):
     assert [result.get(timeout=60) for result in (*results, other)] == ["0"] * 20 + ["other"]
 
 
+def test_call_from_a_run_of_its_key_is_not_served_by_that_run(declare, ran, during):
+    sync, cut_off = declare()
+    during.append(lambda _: cut_off.delay(7, "next"))
+    sync.delay(7, "first")
+    run_all(sync, 2)
+    assert ran == ["first", "next"]
+
+
 def test_duplicate_shares_the_failure_of_the_run(declare, ran, during):
     sync, cut_off = declare()
     during.append(raising(KeyError("gone")))
@@ -140,10 +148,10 @@ def test_calls_wait_for_the_retry_of_their_run(declare, ran, during):
 
 
 @pytest.mark.parametrize(("options", "expected"), [({}, ["first"]), ({"rerun_if_dirty": True}, ["first", "second"])])
-def test_calls_during_a_run_are_its_duplicates_unless_it_has_to_run_again(declare, ran, during, options, expected):
+def test_calls_during_a_run_are_its_duplicates_unless_it_has_to_run_again(declare, ran, during, background, options, expected):
     sync, cut_off = declare(**options)
     results = []
-    during.append(lambda _: results.extend([cut_off.delay(7, "second"), cut_off.delay(7, "third")]))
+    during.append(lambda _: results.extend(background(cut_off.delay, 7, text).result() for text in ("second", "third")))
     sync.delay(7, "first")
     run_all(sync, 3)
     assert ran == expected

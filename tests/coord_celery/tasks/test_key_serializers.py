@@ -216,13 +216,13 @@ def test_objects_have_the_same_key_in_another_process():
 
 
 @pytest.mark.parametrize("serializer", SERIALIZERS)
-def test_publisher_reserves_the_same_key_that_the_worker_locks(app, serializer, monkeypatch):
+def test_publisher_reserves_the_same_key_that_the_worker_locks(app, serializer, monkeypatch, background):
     monkeypatch.setattr(serialization.registry, "_disabled_content_types", set())
     during_the_run = []
 
     @singleton_task(app, shared=False, key="{ids}")
     def merge(ids):
-        during_the_run.append(merge.apply_async(((1, 2),), serializer=serializer).id)
+        during_the_run.append(background(merge.apply_async, ((1, 2),), serializer=serializer).result().id)
 
     first = merge.apply_async(((1, 2),), serializer=serializer)
     run_next(merge)

@@ -272,7 +272,8 @@ def _send_unchecked(call: PreparedCall, unchecked: _Unchecked) -> Any:
     """Send a call with its time, so that its worker can find out whether it is a duplicate (`running/unchecked.py`)."""
     task = call.task
     wanted = call.wanted
-    if task.singleton.rules.serves_unchecked_calls and not wanted.is_retry:
+    is_successor = wanted.is_retry or bool(ids_of_callers(task))  # the run that makes a call does not serve it
+    if task.singleton.rules.serves_unchecked_calls and not is_successor:
         call.headers[CALL_TIME_HEADER] = CallTime.of_call(call.called, delay_s=wanted.due - wanted.since).header()
     if not unchecked.may_be_reserved:
         return _send_unreserved(task, call.task_id, call.headers, call.send)
