@@ -349,7 +349,8 @@ def test_misspelt_setting_is_refused(app, django):
 
 
 def test_programs_own_settings_are_not_taken_for_misspelt_ones(app):
-    own = {"CELERY_COORD_REGION": "north", "MAP_COORD_KEYS": "xy", "CELERY_COORD_URL_2": URL}
+    own = {"CELERY_COORD_REGION": "north", "MAP_COORD_KEYS": "xy", "CELERY_COORD_URL_2": URL, "COORD_EVENT_TOPIC": "/orders"}
+    own |= {f"CELERY_COORD_{name}": "x" for name in ("NAME", "PREFIX", "LOCK_PREFIX", "EVENTS", "EVENTS_GROUP", "LEASE", "MANAGER")}
     app.config_from_object({"CELERY_COORD_URL": URL, "CELERY_BROKER_URL": "memory://", **own}, namespace="CELERY")
     assert Settings.read(app).url == URL
 

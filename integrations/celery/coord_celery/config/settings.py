@@ -323,11 +323,14 @@ def _parse_seconds(conf: Any, setting: str, value: Any) -> float:
 def _reject_misspelt(conf: Any) -> None:
     """Raise `ImproperlyConfigured` for a near miss of the name of a setting that is not set.  Celery accepts every name."""
     prefix = prefixed(conf, "").lower()  # as in Django's CELERY_COORD_URL
+    known = [name.removeprefix("coord_") for name in SETTINGS]  # with their common start, even coord_lease resembles coord_eager
     for setting in conf:
+        if setting.isupper() and not setting.lower().startswith(prefix):
+            continue  # it is one of Django's other settings
         name = setting.lower().removeprefix(prefix)
         if not name.startswith("coord_") or name in SETTINGS:
             continue
-        matches = difflib.get_close_matches(name, SETTINGS, n=1, cutoff=_MISSPELLING_CUTOFF)
-        if matches and conf.get(matches[0]) is None:
-            meant = real_name(conf, matches[0])
+        matches = difflib.get_close_matches(name.removeprefix("coord_"), known, n=1, cutoff=_MISSPELLING_CUTOFF)
+        if matches and conf.get(f"coord_{matches[0]}") is None:
+            meant = real_name(conf, f"coord_{matches[0]}")
             raise ImproperlyConfigured(f"coord: the setting {setting} has no effect; did you mean {meant}?  If not, rename it")
