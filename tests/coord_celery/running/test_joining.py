@@ -111,7 +111,8 @@ def test_skipped_calls_run_if_the_waiting_task_is_revoked(app, declare, ran):
 
 
 @only_stored
-def test_skipped_call_runs_if_the_waiting_task_is_killed_after_its_start(app, declare, ran, monkeypatch):
+@pytest.mark.parametrize("state", ["WAITING", states.RETRY])  # a cold shutdown stores RETRY, and sends no retry
+def test_skipped_call_runs_if_the_waiting_task_is_killed_after_its_start(app, declare, ran, monkeypatch, state):
     monkeypatch.setattr(joining, "_REQUEUES_MAX", 2)
     sync = declare()
     with lock_of(sync, 7):
@@ -119,8 +120,10 @@ def test_skipped_call_runs_if_the_waiting_task_is_killed_after_its_start(app, de
         lot = app.coord_link.client().parking(parking_path(app))
         [queue] = [key.key for key in lot.info().keys if key.key.endswith(" next")]
         lot.unpark(queue, lot.waiting(queue, 1)[0].id)  # all that a killed run leaves is its state
+        if state == states.RETRY:
+            app.backend.mark_as_retry(waiting.id, RuntimeError("cancelled"))
     finish(sync)
-    assert (waiting.state, skipped.get(60), ran) == ("WAITING", "third", ["third"])
+    assert (waiting.state, skipped.get(60), ran) == (state, "third", ["third"])
 
 
 @only_stored
@@ -259,3 +262,41 @@ def test_duplicate_with_an_id_of_its_own_does_not_run_if_its_task_is_revoked(dec
     discard(sync, take(sync))
     finish(sync)
     assert (ran, sync.AsyncResult("mine").state) == ([], states.FAILURE)
+
+
+@only_stored
+@pytest.mark.parametrize("options", [{"scope": "queued"}, {"until": "start"}], ids=str)
+def test_duplicate_with_an_id_of_its_own_waits_for_a_run_without_a_lock(app, ran, background, options):
+    @singleton_task(app, name="sync", shared=False, unique_on=(), **options)
+    def sync(text):
+        ran.append(text)
+        if text == "first":
+            background(run_next, sync).result()
+        return text
+
+    sync.delay("first")
+    sync.apply_async(("second",), task_id="mine")
+    run_next(sync)
+    finish(sync)
+    assert (ran, sync.AsyncResult("mine").get(60)) == (["first"], "first")
+
+
+@only_stored
+def test_duplicate_with_an_id_of_its_own_waits_for_the_retry_of_a_scheduled_task(app, ran, monkeypatch):
+    monkeypatch.setattr(joining, "_REQUEUES_MAX", 1)
+
+    @singleton_task(app, name="sync", shared=False, unique_on=(), bind=True)
+    def sync(self, text):
+        if text == "first" and not self.request.retries:
+            raise self.retry(countdown=3600)
+        return text
+
+    sync.apply_async(("first",), countdown=600)
+    sync.apply_async(("second",), countdown=600, task_id="mine")
+    run_next(sync)
+    duplicate, retry = take_all(sync)
+    run(sync, duplicate)
+    run_next(sync)
+    run(sync, retry)
+    finish(sync)
+    assert sync.AsyncResult("mine").get(60) == "first"

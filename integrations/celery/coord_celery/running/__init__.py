@@ -22,8 +22,8 @@ A parked message comes back through the broker when the cluster gives it a turn 
 `interruptions.py` prepares a run for being cut short, and `repeats.py` sends a task again that coord has stopped.
 `retaking.py` counts a run in its limits again that has outlived its worker's session.
 
-P1 is at stake wherever a call is given up for another task.  There are five such places, and each makes sure that this task
+P1 is at stake wherever a call is given up for another task.  There are six such places, and each makes sure that this task
 will run: `publishing/publish.py` for duplicates, the cluster for pending calls, `admission.py` for tasks that cannot wait,
-`standing_in.py` and `unchecked.py`.  P2 rests on `Run.calls_hooks`, and on `results.py` for the states.
+`joining.py`, `standing_in.py` and `unchecked.py`.  P2 rests on `Run.calls_hooks`, and on `results.py` for the states.
 `tests/coord_celery/generated` tests all three with real workers.
 """

@@ -6,6 +6,7 @@ it is skipped only because that task waits.  It comes back to a worker until tha
     that task runs              it is parked until the lock is free
     that task is queued         it is parked while any task has the lock, and goes back to the broker otherwise
     that task waits, or retries it goes back to the broker
+    that task may run unlocked  it goes back to the broker
     that task has a result      it ends with that
     otherwise                   it goes on as a new call: it runs, waits, or joins another task
 
@@ -25,7 +26,7 @@ from coord_celery.running.finish import abandon_reservation
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
 
-#: The state WAITING stays if a task is killed after its wait.  So after this many requeues, about three minutes, it proves nothing.
+#: A task that is killed or cancelled keeps its last state.  So after this many requeues, about three minutes, that proves nothing.
 _REQUEUES_MAX = 8
 
 #: The states that show that a waiting task will store its result.
@@ -47,12 +48,26 @@ def check(run: Run) -> Outcome | None:
         return _wait_for(run, other, holder)
 
     state = results.stored_state(run.task, other)
-    if state == WAITING and run.other_requeues >= _REQUEUES_MAX:
-        return None
+    if state == states.RETRY and results.is_queued(run, other):
+        return _wait_for(run, other, holder)
+    if _may_be_unfinished(run, state):
+        if run.other_requeues >= _REQUEUES_MAX:
+            return None
+        return requeue(run.options, SingletonConflict(run.key, other, "that task has no result yet"))
     was_skipped = OWN_ID_HEADER not in run.headers and run.options.rules.conflict == "wait"
     if state == states.REVOKED and was_skipped:  # its caller does not know that task, and has revoked nothing
         return None
     return results.result_of(run, other)
+
+
+def _may_be_unfinished(run: Run, state: str | None) -> bool:
+    """Whether a task that has neither the reservation nor the lock may still store its result, but may also be gone."""
+    rules = run.options.rules
+    if state is None or state in states.READY_STATES:
+        return False
+    if state == states.RETRY:
+        return rules.reserves  # otherwise a real retry has no reservation either, and it can take any time
+    return state == WAITING or rules.is_over_at_start or not rules.locks
 
 
 def wants_result(run: Run) -> bool:
