@@ -239,7 +239,7 @@ def test_queued_tasks_are_listed_and_their_keys_freed(app, declare, ran):
     assert results[0].id not in invoke(app, "ls", "sync", "account=8")[1]
     assert invoke(app, "clear")[0] == 2
     assert invoke(app, "clear", "another") == (0, "nothing to do: no such task is queued\n")
-    assert invoke(app, "clear", "sync", "7") == (0, "nothing to do: no such task is queued; `queue ls` shows how to write a key\n")
+    assert invoke(app, "clear", "sync", "7") == (0, "nothing to do: no such task is queued; `queue ls` shows the keys\n")
     assert invoke(app, "clear", "sync", "account=7") == (0, "freed 1 key\n")
     assert len(invoke(app, "ls")[1].splitlines()) == 2
     purge(app)
