@@ -1,6 +1,6 @@
 """An app whose keys differ between the previous release and this one, for `test_old_keys_in_deploys.py`.
 
-As a program, it publishes calls until a file exists, and prints them.
+As a program, it publishes calls, and prints them: three of each task that wait for a gate, or steadily until a file exists.
 """
 
 import json
@@ -52,13 +52,16 @@ for name, decorator, options in (
     decorator(app, name=name, bind=True, **options)(work)
 
 
-def publish_until(stop, *names):
-    while not Path(stop).exists():
-        for name in names:
-            at = time.monotonic()
-            print(json.dumps({"task": name, "id": app.tasks[name].delay("anna", PASSWORD).id, "at": at}), flush=True)
-        time.sleep(0.6)
+def publish(names, *gate):
+    for name in names:
+        at = time.monotonic()
+        print(json.dumps({"task": name, "id": app.tasks[name].delay("anna", PASSWORD, *gate).id, "at": at}), flush=True)
 
 
 if __name__ == "__main__":
-    publish_until(*sys.argv[1:])
+    _, how, file, *names = sys.argv
+    if how == "gated":
+        publish(3 * names, file)
+    while how == "until" and not Path(file).exists():
+        publish(names)
+        time.sleep(0.6)

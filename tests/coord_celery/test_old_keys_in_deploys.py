@@ -64,16 +64,42 @@ class Deploy(contextlib.ExitStack):
         self.callback(process.kill)
         return process
 
-    def worker(self, release, name):
+    def start_worker(self, release, name, *pool):
         queues = f"{self.shop.environment['SHOP_QUEUE']},{self.queue_of(name)}"
-        options = ["-c", "3", "-n", f"{name}@host", "-Q", queues, "-l", "info", "-f", self.shop.directory / f"{name}.log"]
+        options = [*pool, "-n", f"{name}@host", "-Q", queues, "-l", "info", "-f", self.shop.directory / f"{name}.log"]
         options += ["--without-mingle", "--without-gossip"]
-        process = self.start(release, name, "-m", "celery", "-q", "-A", "deployed_keys", "worker", *options)
+        return self.start(release, name, "-m", "celery", "-q", "-A", "deployed_keys", "worker", *options)
+
+    def worker(self, release, name):
+        process = self.start_worker(release, name, "-c", "3")
         self.wait_for_runs(name)
         return process
 
     def publisher(self, release, name, tasks):
-        return self.start(release, name, HERE / "deployed_keys.py", self.stop_file, *tasks)
+        return self.start(release, name, HERE / "deployed_keys.py", "until", self.stop_file, *tasks)
+
+    def publish_gated(self, release, name, tasks, gate):
+        assert self.start(release, name, HERE / "deployed_keys.py", "gated", gate, *tasks).wait(120) == 0
+        return self.calls_of(name)
+
+    def calls_of(self, *publishers):
+        return [call for name in publishers for call in read_json_lines(self.shop.directory / f"{name}.out")]
+
+    def wait_until_served(self, calls):
+        results = [self.shop.app.AsyncResult(call["id"]) for call in calls]
+        until(lambda: all(result.ready() for result in results), "each call has a result", timeout_s=120, poll_s=0.5)
+        assert {result.state for result in results} == {"SUCCESS"}
+        starts = Counter(line["id"] for line in self.starts())
+        assert {starts[call["id"]] for call in calls if call["task"] in DISTINCT} == {1}
+        assert max(starts[call["id"]] for call in calls if call["task"] in SHARED) == 1
+
+        client = self.shop.client
+        until(lambda: not client.parking(lot_path("deployed")).info(0).pieces, "no task waits")
+        until(lambda: not client.list_locks("/celery/singleton/").rows, "no task runs")
+        assert not [row.path for row in client.list_locks("/celery/singleton/", kinds=("value",)).rows if "/queued" in row.path]
+
+    def members(self):
+        return self.shop.client.group(app_path("deployed", "workers")).members()
 
     def queue_of(self, worker):
         return f"{self.shop.environment['SHOP_QUEUE']}-{worker}"
@@ -135,19 +161,34 @@ def test_rolling_upgrade_under_load_has_no_overlap_and_loses_no_call(nodes, make
 
         deploy.stop_file.touch()
         assert [publisher.wait(120) for publisher in publishers] == [0, 0]
-        calls = [call for name in ("old-calls", "new-calls") for call in read_json_lines(shop.directory / f"{name}.out")]
-        results = [*long_calls, *(shop.app.AsyncResult(call["id"]) for call in calls)]
-        until(lambda: all(result.ready() for result in results), "each call has a result", timeout_s=120, poll_s=0.5)
-        until(lambda: not shop.client.parking(lot_path("deployed")).info(0).pieces, "no task waits")
-        until(lambda: not shop.client.list_locks("/celery/singleton/").rows, "no task runs")
+        calls = deploy.calls_of("old-calls", "new-calls")
+        deploy.wait_until_served([*calls, *({"task": "long", "id": result.id} for result in long_calls)])
 
     assert {task: deploy.most_at_once(task) for task in (*tasks, "long")} == {**dict.fromkeys((*tasks, "long"), 1), "two": 2}
-    assert {result.state for result in results} == {"SUCCESS"}
-    starts = Counter(line["id"] for line in deploy.starts())
-    assert {starts[call["id"]] for call in calls if call["task"] in DISTINCT} == {1}
-    assert max(starts[call["id"]] for call in calls if call["task"] in SHARED) == 1
     last_ends = {line["task"]: line["at"] for line in deploy.events()}
     assert [call for call in calls if call["at"] > last_ends[call["task"]] + 1] == []
-    assert not [row.path for row in shop.client.list_locks("/celery/", kinds=("value",)).rows if row.path.endswith("/queued")]
     for name in ("new1", "new2"):
         assert "hunter2" not in (shop.directory / f"{name}.log").read_text()
+
+
+@pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
+def test_queued_and_waiting_calls_run_after_the_last_worker_of_their_release(shop, old, direction):
+    before, after = (old, ROOT) if direction == "upgrade" else (ROOT, old)
+    tasks = (*DISTINCT, *SHARED, *(PENDING if direction == "upgrade" else ()))
+    gate, threads = shop.gate(), ("-P", "threads", "-c", "16")
+    with Deploy(shop) as deploy:
+        calls = deploy.publish_gated(before, "first-calls", tasks, gate)
+        worker = deploy.start_worker(before, "before", *threads)
+        until(lambda: {line["task"] for line in deploy.starts()} == set(tasks), "each task runs")
+        calls += deploy.publish_gated(before, "waiting-calls", tasks, gate)
+        until(lambda: shop.client.parking(lot_path("deployed")).info(0).pieces >= 25, "the calls wait")
+        worker.terminate()
+        until(lambda: all(WorkerInfo.decode(each.metadata).is_stopping for each in deploy.members()), "the worker shuts down")
+        shop.open_gate(gate)
+        worker.wait(120)
+
+        calls += deploy.publish_gated(before, "queued-calls", tasks, gate)
+        deploy.start_worker(after, "after", *threads)
+        deploy.wait_until_served(calls)
+    assert {task: deploy.most_at_once(task) for task in tasks} == {**dict.fromkeys(tasks, 1), "two": 2}
+    assert {line["task"] for line in deploy.starts() if line["worker"] == "after@host"} == set(tasks)
