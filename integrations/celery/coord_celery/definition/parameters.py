@@ -24,7 +24,7 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from coord_celery.definition.models import texts_of_default
-from coord_celery.definition.pass_through import is_of_known_package, method_passes_through, passes_through
+from coord_celery.definition.pass_through import has_second_way, is_of_known_package, method_passes_through, passes_through
 from coord_celery.definition.values import digest_of, is_secret_name
 from coord_celery.definition.wrappers import (
     Forwarding,
@@ -261,7 +261,8 @@ def _decorator_layers(function: Any) -> list[_Layer]:
             break
 
         code = code_of(function)
-        is_certain = _is_understood(forwarding) or passes_through(function, forwarding.target)
+        is_followed = _is_understood(forwarding) and not has_second_way(function, forwarding.target)
+        is_certain = is_followed or passes_through(function, forwarding.target)
         layers.append(_Layer(code, _own_signature(function), forwarding, is_method, is_hidden, is_certain))
         if wrapped is None and code is not None:
             is_hidden = True

@@ -42,12 +42,23 @@ def passes_through(wrapper: Any, target: Any) -> bool:
         return True
     if function is None:
         return False
+    return _scope_of_wrapper(wrapper, function, target).proves()
 
+
+def has_second_way(wrapper: Any, target: Any) -> bool:
+    """Return whether a wrapper also unpacks its arguments for other code that may call `target` with them in other places."""
+    function = code_of(wrapper)
+    if function is None or is_of_known_package(function):
+        return False
+    return _scope_of_wrapper(wrapper, function, target).has_second_way()
+
+
+def _scope_of_wrapper(wrapper: Any, function: FunctionType, target: Any) -> _Scope:
     names = _positional_names(function)
     known = {}
     if function is not wrapper and names:
         known[names.pop(0)] = wrapper
-    return _Scope(function, target, known, names, _variadic_name(function)).proves()
+    return _Scope(function, target, known, names, _variadic_name(function))
 
 
 def method_passes_through(method: FunctionType, task_class: type) -> bool:
@@ -118,22 +129,30 @@ class _Scope:
         verdicts = list(self._verdicts(helpers_left=_HELPERS_MAX))
         return bool(verdicts) and all(verdicts)
 
+    def has_second_way(self) -> bool:
+        for call in self._nodes:
+            if not isinstance(call, ast.Call) or self._is_target(call.func):
+                continue
+            unpacks = any(isinstance(argument, ast.Starred) for argument in call.args)
+            if unpacks and not all(self._verdicts_of_call(call, helpers_left=_HELPERS_MAX)):
+                return True
+        return False
+
     def _verdicts(self, *, helpers_left: int) -> Iterator[bool]:
         """For each call that reaches the target, yield whether it gets the arguments in their places."""
-        for call in self._nodes:
-            if not isinstance(call, ast.Call):
-                continue
-            if self._is_target(call.func):
-                yield self._before_arguments(call.args) == []
-                continue
+        for node in self._nodes:
+            if isinstance(node, ast.Call):
+                yield from self._verdicts_of_call(node, helpers_left=helpers_left)
 
-            helper = self._value_of(call.func)
-            if self._is_from_known_package(call.func):
-                yield from self._verdicts_of_known_helper(call)
-            elif helpers_left and (scope := self._scope_of_helper(call, helper)):
-                yield from scope._verdicts(helpers_left=helpers_left - 1)  # noqa: SLF001 - of this class
-            elif self._passes_target(call) and self._uses_arguments(call):
-                yield False
+    def _verdicts_of_call(self, call: ast.Call, *, helpers_left: int) -> Iterator[bool]:
+        if self._is_target(call.func):
+            yield self._before_arguments(call.args) == []
+        elif self._is_from_known_package(call.func):
+            yield from self._verdicts_of_known_helper(call)
+        elif helpers_left and (scope := self._scope_of_helper(call, self._value_of(call.func))):
+            yield from scope._verdicts(helpers_left=helpers_left - 1)  # noqa: SLF001 - of this class
+        elif self._passes_target(call) and self._uses_arguments(call):
+            yield False
 
     def _verdicts_of_known_helper(self, call: ast.Call) -> Iterator[bool]:
         if not self._passes_target(call) or not self._uses_arguments(call):
