@@ -176,6 +176,18 @@ def test_call_joins_the_run_of_an_old_worker(app, declare, client, ran, shown):
 
 
 @pytest.mark.usefixtures("old_worker")
+def test_duplicate_waits_in_the_cluster_for_a_task_that_an_old_worker_has_started(app, declare, client, ran, shown):
+    login = declare()
+    first = login.delay("anna", PASSWORD)
+    duplicate = login.apply_async(("anna", PASSWORD), task_id="its own id")
+    take(login)
+    with client.lock(OLD_LOCK, label=first.id):
+        run_next(login)
+        assert (ran, parked(app), client.parking(parking_path(app)).info(0).uncommitted) == ([], 1, 0)
+    assert PASSWORD not in shown(duplicate)
+
+
+@pytest.mark.usefixtures("old_worker")
 def test_old_run_that_has_finished_its_work_is_no_conflict(declare, client):
     login = declare(on_conflict="fail")
     with client.lock(OLD_LOCK, label="old run"):
