@@ -75,6 +75,8 @@ class Subject:
         args, kwargs = self.arguments(call)
         options = {"countdown": call.countdown, "expires": call.expires, "task_id": self.given_id(call)}
         options = {name: value for name, value in options.items() if value is not None}
+        if call.ignores_result:
+            options["ignore_result"] = True
         if call.how == "eager":
             return self.task.apply(args, kwargs)
         if call.how == "send_task":

@@ -9,8 +9,10 @@ from tests.coord_celery.generated.scenario import (
     COUNTDOWN_S,
     DEPLOY_COUNTDOWN_S,
     EXPIRES_S,
+    FUNCTION_REQUEUES_MAX,
     HOOKS,
     LONG_PAUSE_S,
+    SCHEDULED_COUNTDOWN_S,
     SHORT_PAUSE_S,
     Call,
     LimitSpec,
@@ -203,8 +205,12 @@ class _ConflictScenarioBuilder(_ScenarioBuilder):
         waits_alone = (self.task.scope, self.task.on_conflict) == ("both", "wait")
         weights = {"single": 5, "burst": 2, "eager": 0.7, "release": 2}
         weights |= {"dead_call": 14 if waits_alone else 4, "same_id": 3 if self.task.scope == "running" else 1}
-        weights |= {"any_canvas": 2.5 * self.can_nest, "self_call": 0.8 * self.can_nest}
+        weights |= {"any_canvas": 2.5 * self.can_nest, "self_call": 2 * self.can_nest}
         weights |= {"transaction": 8 * self.task.sends_at_commit, "broken_function": 2 * self.task.has_function}
+        weights |= {"crowd": 8 * self.task.merges_waiting, "own_id": 2, "call_in_worker": 2 * (not self.setup.disaster)}
+        if self.task.on_duplicate not in (None, "replace"):
+            has_scheduled = any(call.is_scheduled for call in self.calls)
+            weights |= {"ignored_result": 3, "scheduled": 1.5 * (not has_scheduled and not self.setup.has_copies)}
         weights |= {"hold": 1.5 * is_free * (len(self.held) < 2), "backlog": 1.2 * is_free, "call_after_result": 1.5 * is_free}
         weights |= {"kill": 3 * (is_free and self.can_kill and bool(self.held))}
         getattr(self, self.pick(**weights))()
@@ -267,8 +273,41 @@ class _ConflictScenarioBuilder(_ScenarioBuilder):
     def eager(self) -> None:
         self.call(how="eager")
 
+    def call_in_worker(self) -> None:
+        """A plain task calls the task.  Sometimes that call keeps the lock while the next one is made."""
+        in_worker, body = self.pick(apply=1, direct=1), self.pick(returns=3, raises=1)
+        number = self.call(how="eager", in_worker=in_worker, key=0, body=body)
+        if not (self.held or self.has_backlog) and self.chance(0.7):
+            self.hold_at(number, "body")
+            self.seen(number, 1)
+            self.single()
+
+    def crowd(self) -> None:
+        """Several messages reach a worker, so that one waits, and the others come behind it."""
+        for _ in range(self.rng.randint(2, 4)):
+            self.seen(self.call(key=0, how="send_task", ignores_result=self.chance(0.15)))
+
+    def own_id(self) -> None:
+        self.call(key=0)
+        self.seen(self.call(key=0, how="apply_async", id_label=f"id{len(self.calls)}"))
+
+    def ignored_result(self) -> None:
+        """A call that wants a result follows a queued, waiting or running one that stores none."""
+        if self.chance(0.6):
+            self.release()
+        number = self.call(key=0, ignores_result=True, broken=None)
+        if not (self.held or self.has_backlog) and self.chance(0.7):
+            self.hold_at(number, "body")
+        self.seen(number)
+        for _ in range(self.rng.randint(1, 2)):
+            self.seen(self.call(key=0, how="apply_async", ignores_result=self.chance(0.2)))
+
+    def scheduled(self) -> None:
+        self.call(key=0, how="apply_async", countdown=SCHEDULED_COUNTDOWN_S)
+        self.single()
+
     def self_call(self) -> None:
-        inner = self.new_call(how=self.pick(eager=2, apply_async=1), key=0, body="returns", broken=None)
+        inner = self.new_call(how=self.pick(eager=1, apply_async=2), key=0, body="returns", broken=None)
         self.release()  # otherwise the outer call is often a duplicate, and never runs
         self.seen(self.call(key=0, inner=inner, how="send_task"))
 
@@ -295,7 +334,10 @@ class _ConflictScenarioBuilder(_ScenarioBuilder):
             self.seen(self.call(how="apply_async", key=0))
 
     def broken_function(self) -> None:
-        number = self.call(key=0, broken="function")
+        if self.chance(0.3):
+            number = self.call(key=0, broken="function")
+        else:
+            number = self.call(key=0, function_errors=self.rng.choice((1, 1, 2, FUNCTION_REQUEUES_MAX)))
         if not self.has_backlog:
             self.step("wait_seen", number)
             self.call(key=0)

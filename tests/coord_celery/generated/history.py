@@ -8,6 +8,7 @@ something ("made") is written before it, and a line that reports something ("ret
                     pausing, then paused; resuming
     signals         sent, received (then delayed, if it has an ETA), prerun, success, failure, retry, postrun, revoked
     the task        the name of a hook, or body; then held, if it waits at a gate; then left
+    its functions   function_error
     the backend     stored
 """
 
@@ -154,6 +155,8 @@ class History:
     results: dict[int, Result] = field(default_factory=dict)
     #: The time at which the results were read.
     now: float = field(default_factory=time.time)
+    #: For each duplicate that has a task id of its own, the result under that id.
+    own_results: dict[int, Result] = field(default_factory=dict)
 
     @cached_property
     def deliveries(self) -> list[Delivery]:
@@ -172,6 +175,10 @@ class History:
 
     def of(self, call: Call) -> list[Line]:
         return self._by_call.get(call.number, [])
+
+    def result_of_task(self, call: Call) -> Result:
+        """Return the result under the call's own task id, or else that of the task which it is a duplicate of."""
+        return self.own_results.get(call.number) or self.results.get(call.number, Result("PENDING"))
 
     def runs_of(self, call: Call) -> list[Delivery]:
         return [each for each in self.deliveries if each.call == call.number and each.is_run]

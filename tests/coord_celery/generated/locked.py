@@ -19,12 +19,12 @@ def check_locked(history: History) -> Iterator[str]:
 
 
 def _violations_of_run(history: History, run: Delivery) -> Iterator[str]:
-    if run.parts[0].event != "before_start":
+    task, call = history.scenario.task, history.scenario.calls[run.call]
+    if run.parts[0].event != "before_start" and call.in_worker != "direct":
         yield "has run without before_start"
-    task = history.scenario.task
     # If a task has only rates, its lock is that of its message.  An eager call has none.
     has_only_rates = task.limit == math.inf and not any(each.limit for each in task.limits)
-    has_no_lock = has_only_rates and history.scenario.calls[run.call].how == "eager"
+    has_no_lock = has_only_rates and call.how == "eager"
     if task.holds_lock and not (has_no_lock or history.scenario.setup.disaster):
         unlocked = [line.event if line.event in PARTS else line.detail.split()[0] for line in run.lines if line.is_locked is False]
         if unlocked:

@@ -25,7 +25,7 @@ def _check_starvation(history: History) -> Iterator[str]:
     starts = [each.lines[0].position for each in history.deliveries if each.is_run or not each.is_complete]
     start = min([*starts, position(history.lines, "failure", "revoking", "revoked")])
     calls = [call for call in history.scenario.calls if position(history.of(call), "made") < start]
-    if any(call.expires or call.countdown or call.key or call.how != "apply_async" for call in calls):
+    if any(call.expires or call.countdown or call.key or call.function_errors or call.how != "apply_async" for call in calls):
         return
     spans = sorted((position(history.of(call), "made"), position(history.of(call), "postrun")) for call in calls)
     dropped = list(itertools.takewhile(lambda span: span[1] < start, spans))
@@ -47,6 +47,8 @@ def _check_overtaking(history: History) -> Iterator[str]:
             is_older = position(of_later, "returned") < position(of_earlier, "made")
             if is_older and earlier.how == later.how == "apply_async":
                 yield f"order: call {later.number} has run after the newer call {earlier.number}, which replaces it"
+        elif first(of_later, "function_error"):  # it has gone back to the broker
+            continue
         elif task.scope == "running" and task.on_conflict == "wait" and not (earlier.countdown or later.countdown):
             one, other = first(of_earlier, "received"), first(of_later, "received")
             # While a task with its id runs, a call is taken for a copy, and goes back to the broker.

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import celery.exceptions
-from celery.result import AsyncResult
+from celery.result import AsyncResult, EagerResult
 from coord_celery import CoordUnavailable, Limit
 
 from tests.coord_celery.generated.calls import Subject, context, result_of, transaction
@@ -70,7 +70,7 @@ def play(seeds: list[int], servers: Servers, directory: Path, timeout_s: float =
         unsettled = _wait_until_settled(pairs, timeout_s)
         failures = []
         for seed, (player, _) in pairs.items():
-            history = History(player.scenario, player.lines())
+            history = player.history()
             if violations := [*unsettled.get(seed, ()), *(each for check in _FINAL_CHECKERS for each in check(history))]:
                 failures.append(Failure(player.scenario, list(dict.fromkeys(violations)), history.lines))
         return failures
@@ -119,6 +119,16 @@ def _is_idle(history: History) -> bool:
     return "copy" not in events or events.count("received") <= events.count("prerun") + events.count("revoked")
 
 
+def _logged_result(lines: list[Line]) -> Result:
+    """Return what a call with `ignore_result` would have stored.  A call that is dropped may run later as a spare."""
+    line = first(reversed(lines), "success", "failure", "revoked", "retry")
+    if line is None or line.event == "retry":
+        return Result("PENDING")
+    if line.event == "revoked":
+        return Result("REVOKED")
+    return Result(line.event.upper(), line.detail)
+
+
 def _wait_up_to(seconds: float, condition: Callable[[], Any], pause_s: float = 0.015) -> Any:
     deadline_s = time.monotonic() + seconds
     while not (value := condition()) and time.monotonic() < deadline_s:
@@ -135,7 +145,8 @@ class Player:
         self._has_rpc = self.scenario.setup.backend == "rpc"
         #: The threads that make the calls.  With rpc://, each call has its own, which then waits for the reply.
         self._callers: dict[int, ThreadPoolExecutor] = defaultdict(lambda: ThreadPoolExecutor(1))
-        self._replies: dict[int, Result] = {}
+        #: With rpc://, the results by the number of the call and the task id.
+        self._replies: dict[tuple[int, str], Result] = {}
         self._is_closed = False
         self._gates: dict[int, IO[str]] = {}
         self._backlogs: list[IO[str]] = []
@@ -166,15 +177,31 @@ class Player:
 
     def history(self) -> History:
         results = {call.number: result for call in self.scenario.calls if (result := self._result(call))}
-        return History(self.scenario, self.lines(), results)
+        own_results = {call.number: result for call in self.scenario.calls if (result := self._own_result(call))}
+        return History(self.scenario, self.lines(), results, own_results=own_results)
 
     def _result(self, call: Call) -> Result | None:
         answer = first(self.lines(call), "returned")
         if answer is None or answer.detail is not None:
             return answer and Result(*answer.detail)
+        if call.ignores_result:
+            return _logged_result(self.lines(call))
+        return self._stored_result(call, answer.task_id)
+
+    def _own_result(self, call: Call) -> Result | None:
+        answer = first(self.lines(call), "returned")
+        if answer is None or not self._is_duplicate_with_id(call, answer.task_id, is_ignored=answer.detail is not None):
+            return None
+        return self._stored_result(call, self._subject.given_id(call))
+
+    def _is_duplicate_with_id(self, call: Call, returned_id: str, *, is_ignored: bool) -> bool:
+        own_id = self._subject.given_id(call)
+        return own_id is not None and (is_ignored or returned_id != own_id)
+
+    def _stored_result(self, call: Call, task_id: str) -> Result:
         if self._has_rpc:
-            return self._replies.get(call.number, Result("PENDING"))
-        meta = self._stage.app.backend.get_task_meta(answer.task_id, cache=False)
+            return self._replies.get((call.number, task_id), Result("PENDING"))
+        meta = self._stage.app.backend.get_task_meta(task_id, cache=False)
         return result_of(meta["status"], meta["result"])
 
     def _make_calls(self, calls: Sequence[Call], send: Callable[[], Any]) -> None:
@@ -192,16 +219,25 @@ class Player:
             return
         caller = self._callers[call.number if self._has_rpc else call.caller]
         future = caller.submit(in_context)
-        if self._has_rpc:
-            caller.submit(lambda: self._wait_for_reply(call, future.result()))
+        if self._has_rpc and not call.ignores_result:
+            caller.submit(lambda: self._wait_for_replies(call, future.result()))
         is_holding = any(not gate.closed for gate in (*self._gates.values(), *self._backlogs))
         wait([future], CALL_TIMEOUT_S if is_holding and not self.scenario.is_compared else self._timeout_s)
 
-    def _wait_for_reply(self, call: Call, result: AsyncResult | None) -> None:
-        while result is not None and not self._is_closed and call.number not in self._replies:
+    def _wait_for_replies(self, call: Call, result: AsyncResult | None) -> None:
+        if result is None:
+            return
+        is_ignored = isinstance(result, EagerResult)
+        if not is_ignored:
+            self._wait_for_reply(call, result)
+        if self._is_duplicate_with_id(call, result.id, is_ignored=is_ignored):
+            self._wait_for_reply(call, self._subject.task.AsyncResult(self._subject.given_id(call)))
+
+    def _wait_for_reply(self, call: Call, result: AsyncResult) -> None:
+        while not self._is_closed and (call.number, result.id) not in self._replies:
             with contextlib.suppress(celery.exceptions.TimeoutError):
                 value = result.get(timeout=1, propagate=False)
-                self._replies[call.number] = result_of(result.state, value)
+                self._replies[call.number, result.id] = result_of(result.state, value)
 
     def call(self, call: Call) -> None:
         def defer() -> None:
@@ -216,6 +252,9 @@ class Player:
 
         if call.in_transaction:
             self._run_in_caller_thread(call, defer)
+        elif call.in_worker:
+            self._log.write("made", call.number)
+            self._stage.app.tasks["caller"].delay(self._subject.name, call.number)
         else:
             self._make_calls([call], lambda: self._subject.send(call))
 

@@ -10,6 +10,10 @@ HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
 EXPIRES_S, COUNTDOWN_S, VISIBILITY_TIMEOUT_S = 0.6, 0.3, 1
 #: The countdown of a call that is meant to be due only after a deploy.
 DEPLOY_COUNTDOWN_S = 5
+#: The countdown of a call that is not due before the scenario ends.
+SCHEDULED_COUNTDOWN_S = 3600
+#: How often a worker requeues a call whose key or limit function raises.
+FUNCTION_REQUEUES_MAX = 8
 #: A pause that ends by itself, and one that the scenario ends.
 SHORT_PAUSE_S, LONG_PAUSE_S = 0.8, 3600
 
@@ -116,6 +120,12 @@ class TaskSpec(CompactRepr):
         return self.scope == "queued" or self.options.get("rerun_if_dirty", False)
 
     @property
+    def merges_waiting(self) -> bool:
+        """Whether one task waits for each key, and does the work of further calls."""
+        is_limited = "max_waiting" in self.options or self.on_duplicate == "replace"
+        return self.scope == "both" and self.on_conflict in ("wait", "join") and not is_limited
+
+    @property
     def has_function(self) -> bool:
         return self.key_form == "function" or self.has_limit_function
 
@@ -128,6 +138,8 @@ class Call(CompactRepr):
     key: int = 0
     #: "apply_async", "send_task", "eager", or "canvas".
     how: str = "apply_async"
+    #: For an eager call that a plain task makes in a worker: "apply", or "direct" for a call of the task as a function.
+    in_worker: str | None = None
     by_keyword: bool = False
     #: Which of two threads makes the call.
     caller: int = 0
@@ -135,6 +147,7 @@ class Call(CompactRepr):
     expires: float | None = None
     #: Calls with the same label are given the same task id.
     id_label: str | None = None
+    ignores_result: bool = False
     in_transaction: bool = False
     #: In a canvas: the calls that must succeed before Celery sends this one.
     after: tuple[int, ...] = ()
@@ -142,12 +155,18 @@ class Call(CompactRepr):
     body: str = "returns"
     #: The hook that raises, or "function" for the key and limit functions in a worker.
     broken: str | None = None
+    #: How often these functions raise in a worker before they work.
+    function_errors: int = 0
     #: The hook, or "body", in which the run blocks until the scenario lets it continue.
     hold: str | None = None
     #: The number of another call, which this call's task function makes while it runs.
     inner: int | None = None
     #: Its weight, for the limits that have weights.
     cost: int = 1
+
+    @property
+    def is_scheduled(self) -> bool:
+        return self.countdown == SCHEDULED_COUNTDOWN_S
 
 
 @dataclass(frozen=True)
@@ -175,6 +194,16 @@ class Scenario:
     def key_of(self, number: int) -> int:
         """Return a value that is equal for the calls that have the same key."""
         return {"none": 0, "all": number}.get(self.task.key_form, self.calls[number].key)
+
+    def wants_result(self, call: Call) -> bool:
+        """Whether the caller of a duplicate can wait for its result."""
+        if call.ignores_result:
+            return False
+        return self.task.on_duplicate == "return" or (self.task.on_duplicate == "ignore" and call.id_label is not None)
+
+    def outer_of(self, call: Call) -> Call | None:
+        """Return the call whose body makes this one."""
+        return next((each for each in self.calls if each.inner == call.number), None)
 
     def __str__(self) -> str:
         return "\n".join(map(str, (self.setup, self.task, *self.calls, f"steps: {', '.join(map(str, self.steps))}")))

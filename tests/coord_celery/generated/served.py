@@ -1,7 +1,9 @@
 """Checks P1: every accepted call is served, or reports that it was not.
 
 A call that has run must have the result of its run.  For a call that has not, the history must have a reason that fits its result.
-If the reason is another task, that task must not have been dead when the call was made: revoked, expired, or ended.
+If the reason is another task, that task must not have been dead when the call was made: revoked, expired, or ended.  Nor may it be
+the run that has made the call, a direct call, or a task that is due much later.  Only the options "skip", `max_waiting` and
+"replace" give the result None.
 
 A retry is checked like a new call, made when the first attempt's body ends.  Unlike the other checkers, this one also reports calls
 that are still in progress, so the player repeats it until it finds nothing.
@@ -12,18 +14,21 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from tests.coord_celery.generated.history import NEVER, READY, Delivery, History, Line, Result, first, position
-from tests.coord_celery.generated.scenario import Call, LimitSpec, value_of
+from tests.coord_celery.generated.scenario import FUNCTION_REQUEUES_MAX, Call, LimitSpec, value_of
 
 SKIPPED = Result("SUCCESS", None)
+FAILED = Result("FAILURE", "Failure")
 CONFLICT = Result("FAILURE", "SingletonConflict")
 LOST = Result("FAILURE", "WorkerLostError")
 
 
 def check_served(history: History) -> Iterator[str]:
-    attempts = [attempt for call in history.scenario.calls for attempt in _attempts(history, call)]
+    attempts = [attempt for call in history.scenario.calls if not call.is_scheduled for attempt in _attempts(history, call)]
     for call in history.scenario.calls:
         own = [attempt for attempt in attempts if attempt.call is call]
-        if own:
+        if call.is_scheduled:
+            violation = _violation_of_scheduled(history, call)
+        elif own:
             key = history.scenario.key_of(call.number)
             others = [each for each in attempts if each.call is not call and history.scenario.key_of(each.call.number) == key]
             violation = _AttemptChecker(own[-1], others, [each for each in attempts if each.call is not call]).violation()
@@ -33,7 +38,20 @@ def check_served(history: History) -> Iterator[str]:
             yield f"P1: call {call.number} {violation}"
 
 
-@dataclass
+def _violation_of_scheduled(history: History, call: Call) -> str | None:
+    """No other call is due at its time."""
+    lines = history.of(call)
+    answer = first(lines, "returned", "raised")
+    if answer is None:
+        return "has not returned"
+    if answer.detail == "CoordUnavailable" and history.scenario.setup.disaster:
+        return None
+    if not first(lines, "sent"):
+        return "was given up for a task that is due at another time"
+    return "has started before its time" if first(lines, "prerun") else None
+
+
+@dataclass(eq=False)
 class Attempt:
     """A call, or its retry."""
 
@@ -67,6 +85,11 @@ class Attempt:
     @property
     def is_sent(self) -> bool:
         return bool(self.task_ids)
+
+    @property
+    def shares_result(self) -> bool:
+        """Whether other calls can get its result.  Celery's retry drops `ignore_result`, and with rpc:// coord sends the result."""
+        return not self.call.ignores_result or bool(self.retries) or self.history.scenario.setup.backend == "rpc"
 
     @property
     def is_cut_off(self) -> bool:
@@ -131,7 +154,10 @@ class _AttemptChecker:
         self.attempt, self.others, self.of_all_keys = attempt, others, of_all_keys
         self.history, self.call = attempt.history, attempt.call
         self.task, self.setup = self.history.scenario.task, self.history.scenario.setup
-        self.result = self.history.results.get(self.call.number, Result("PENDING"))
+        #: What the caller gets from the returned result.
+        self.returned = self.history.results.get(self.call.number, Result("PENDING"))
+        self.result = self.history.result_of_task(self.call)
+        self.has_rpc = self.setup.backend == "rpc"
 
     def violation(self) -> str | None:
         attempt, answer = self.attempt, self.attempt.answer
@@ -144,13 +170,20 @@ class _AttemptChecker:
                 return "has run, although it has raised CoordUnavailable" if attempt.runs else None
             return f"has raised {answer.detail}"
         if not attempt.is_sent and not self.call.after:
-            return self._violation_of_duplicate(answer)
+            return self._violation_of_duplicate(answer) or self._violation_of_own_id()
+        if self.call.number in self.history.own_results and not attempt.retries:
+            if violation := self._violation_of_duplicate(answer):
+                return violation
+        elif not attempt.runs and self.call.broken == "function" and (violation := self._violation_of_requeues()):
+            return violation
         if self._is_lost():
             return None
         if self.result.state not in READY and not self._is_result_uncertain():
             return f"has the state {self.result.state} for ever"
-        if attempt.runs and answer.task_id in {line.task_id for line in attempt.runs[-1].lines}:
+        if attempt.runs and self._first_id() in {line.task_id for line in attempt.runs[-1].lines}:
             return self._violation_of_run(attempt.runs[-1])
+        if self._has_run_as_spare():
+            return None
         if self.result in (allowed := self._allowed_without_run()) or (allowed and self._is_result_uncertain()):
             return None
         if self.result == SKIPPED and not self._is_result_uncertain():
@@ -158,8 +191,41 @@ class _AttemptChecker:
         what = "has not been retried" if attempt.retries else "has not run"
         return f"{what}, and has no reason for its result {tuple(self.result)}"
 
+    def _first_id(self) -> str | None:
+        """Return the task id under which the call has its result.  Its spare has another one."""
+        if self.call.number in self.history.own_results:
+            return first(self.history.of(self.call), "sent").task_id
+        return self.attempt.answer.task_id
+
+    def _has_run_as_spare(self) -> bool:
+        """Whether the call has run under a new id, because the waiting task has not.  Nobody can wait for that result."""
+        if not (self.call.ignores_result or self.has_rpc):
+            return False
+        runs = self.history.runs_of(self.call)
+        if not runs or any(run.lines[0].task_id == self._first_id() for run in runs):
+            return False
+        return self.result != SKIPPED or self.call.ignores_result
+
+    def _violation_of_requeues(self) -> str | None:
+        """For a call whose function always raises.  A copy of its message counts for itself."""
+        errors = sum(line.event == "function_error" for line in self.attempt.lines)
+        if errors > FUNCTION_REQUEUES_MAX + 1 and not self.history.has("copy", "disaster"):
+            return f"was requeued {errors - 1} times for an error of its function"
+        if errors <= FUNCTION_REQUEUES_MAX and first(self.attempt.lines, "failure") and self.result == FAILED:
+            return f"has failed after only {errors} errors of its function"
+        return None
+
+    def _violation_of_own_id(self) -> str | None:
+        """For a duplicate that is not sent.  With rpc://, the worker of the other task sends the result under both ids."""
+        if self.call.number not in self.history.own_results or self._is_result_uncertain():
+            return None
+        results = {self.history.result_of_task(each.call) for each in self._attempts_that_could_substitute(NEVER)}
+        if self.has_rpc and self.result in results:
+            return None
+        return f"is a duplicate, and has {tuple(self.result)} under its own id"
+
     def _violation_of_duplicate(self, answer: Line) -> str | None:
-        how = "raise" if answer.event == "raised" else "ignore" if self.result.state == "IGNORED" else "return"
+        how = "raise" if answer.event == "raised" else "ignore" if self.returned.state == "IGNORED" else "return"
         if how != self.task.on_duplicate:
             return f"was not sent, and was answered as with on_duplicate={how!r}"
         substitutes = [
@@ -169,17 +235,21 @@ class _AttemptChecker:
         ]
         if not substitutes:
             return "was given up for a task that was revoked, had expired or ended, or was never sent"
+        if not self.history.scenario.wants_result(self.call):
+            return None
+        if not any(each.shares_result for each in substitutes):
+            return "wants a result, but was given up for a task that stores none"
         # The result of the task that ran instead is checked together with that task's own call.
-        results = {self.history.results.get(each.call.number) for each in substitutes}
-        if how == "return" and self.result.state not in READY and self.result not in results and not self.setup.disaster:
-            return f"is a duplicate, and has the state {self.result.state} for ever"
+        results = {self.history.result_of_task(each.call) for each in substitutes}
+        if how == "return" and self.returned.state not in READY and self.returned not in results and not self.setup.disaster:
+            return f"is a duplicate, and has the state {self.returned.state} for ever"
         return None
 
     def _violation_of_run(self, run: Delivery) -> str | None:
-        expected = {"returns": Result("SUCCESS", value_of(self.call.number)), "raises": Result("FAILURE", "Failure")}
+        expected = {"returns": Result("SUCCESS", value_of(self.call.number)), "raises": FAILED}
         allowed = self._results_of_interruptions() | ({expected[run.outcome]} if run.outcome in expected else set())
         if self.call.broken not in (None, "function"):
-            allowed.add(Result("FAILURE", "Failure"))
+            allowed.add(FAILED)
         if any(not each.is_complete for each in self.attempt.runs):
             allowed |= self._allowed_without_run()  # the broker has delivered it again
         lines = self.attempt.lines
@@ -223,30 +293,43 @@ class _AttemptChecker:
             allowed.add(Result("REVOKED"))
         if self.attempt.is_cut_off and (self.setup.disaster or first(self.history.of(self.call), "kill")):
             allowed.add(LOST)
+        if self.setup.disaster and self.call.how == "eager" and self.history.scenario.outer_of(self.call):
+            allowed.add(Result("FAILURE", "LockLost"))
         return allowed
 
     def _allowed_without_run(self) -> set[Result]:
         task, options = self.task, self.task.options
         allowed = self._results_of_interruptions()
         if self.call.broken == "function":
-            allowed.add(Result("FAILURE", "Failure"))
+            allowed.add(FAILED)
         if self.setup.disaster and (self.call.how == "eager" or options.get("on_unavailable", ("", ""))[1] == "fail"):
             allowed.add(Result("FAILURE", "CoordUnavailable"))
         if (task.on_conflict == "fail" and self._has_conflict()) or "wait_timeout" in options:
             allowed.add(CONFLICT)
         if self._may_be_skipped():
             allowed.add(SKIPPED)
-        if task.on_conflict == "join" or (task.on_duplicate == "return" and self.setup.backend == "rpc"):
-            # With on_conflict="join", a call during a cooldown gets the result of the run before the cooldown.
-            has_cooldown = task.on_conflict == "join" and "cooldown" in options
-            for other in [
-                *self._attempts_that_could_substitute(NEVER),
-                *(each for each in self.others if has_cooldown and each.runs),
-            ]:
-                allowed |= _results_of(other)
-        if task.on_conflict == "join" and self.call.how == "eager" and self._has_conflict():
-            allowed.add(CONFLICT)
-        return allowed | self._results_as_stand_in()
+        if self.call.how == "eager":
+            return allowed
+        return allowed | self._results_of_joined_task() | self._results_of_waiting_task() | self._results_as_stand_in()
+
+    def _results_of_joined_task(self) -> set[Result]:
+        """With on_conflict="join", or as a duplicate with a task id of its own, a call takes another task's result."""
+        joins_holder = self.task.on_conflict == "join"
+        if not joins_holder and self.call.number not in self.history.own_results:
+            return set()
+        joined = self._attempts_that_could_substitute(NEVER)
+        if joins_holder and "cooldown" in self.task.options:  # a call during a cooldown gets the result of the run before it
+            joined += [each for each in self.others if each.runs]
+        return set().union(*map(_results_of, joined))
+
+    def _results_of_waiting_task(self) -> set[Result]:
+        """By default, a call behind a waiting task takes its result.  That task starts after the call, unless it fails before."""
+        if not self.task.merges_waiting or self.call.how == "canvas" or self.attempt.retries:
+            return set()
+        waiting = [each for each in self._attempts_that_could_substitute(NEVER) if each.last_start > self.attempt.made.position]
+        results = set().union(*map(_results_of, waiting)) - {SKIPPED}
+        # Only rpc:// passes a revocation on.  Otherwise the call runs in that task's place.
+        return results if self.has_rpc else results - {Result("REVOKED"), Result("FAILURE", "TaskRevokedError")}
 
     def _results_as_stand_in(self) -> set[Result]:
         """After a disaster, a duplicate is sent if its holder is silent.  It needs no run if another task then completes one."""
@@ -263,6 +346,8 @@ class _AttemptChecker:
 
     def _may_be_skipped(self) -> bool:
         task, made = self.task, self.attempt.made
+        if self.call.how == "eager":
+            return task.on_conflict == "skip" and self._has_conflict()
         if task.on_duplicate == "replace":
             called = position(self.history.of(self.call), "made")
             # `send_task` replaces nothing, so its retry gives way to an older call that is still queued.
@@ -272,15 +357,13 @@ class _AttemptChecker:
             return any(other.is_sent and (other.answer is None or other.answer.position > called) for other in self.others)
         if task.on_conflict == "skip":
             return self._has_conflict()
-        if task.on_conflict != "wait":
-            return False
-        # A retry is never skipped.  But the original call may have been skipped, and then run as a backup under a new id.
         if self.attempt.retries:
-            return all(run.lines[0].task_id != self.attempt.answer.task_id for run in self.history.runs_of(self.call))
+            return False
         if "max_waiting" in task.options:
             waiting = [other for other in self._competing_attempts(self._decision_position()) if other.last_start > made.position]
             return len(waiting) >= task.options["max_waiting"]
-        if task.scope != "both":
+        # A call that stores no result is dropped behind a waiting task, and nobody sees its None.
+        if not (task.merges_waiting and self.call.ignores_result):
             return False
         is_withdrawn = bool(self._results_of_interruptions())
         return is_withdrawn or any(
@@ -305,6 +388,8 @@ class _AttemptChecker:
     def _rivals(self, among: list[Attempt]) -> set[Call]:
         """Return the calls that may have run when this one was decided."""
         rivals = self._competing_attempts(self._decision_position(), among)
+        if self.task.kind == "singleton" or self.call.how == "eager":  # a message of a limited task needs a permit of its own
+            rivals = [each for each in rivals if not self._is_made_by(each)]
         if self.call.after:
             rivals = [each for each in rivals if not each.runs or each.runs[-1].body_end > self.attempt.made.position]
         return {each.call for each in rivals}
@@ -317,22 +402,28 @@ class _AttemptChecker:
         """Return the attempts, by default of this key, that were queued or running between this attempt's call and `until`."""
         made = self.attempt.made
         # With rpc://, only a task's own caller can see its result.  All other callers consider the task running until its lock is
-        # released.
-        is_blind = self.setup.backend == "rpc"
+        # released.  With `ignore_result`, all callers do.
         earlier = [each for each in among or self.others if each.is_sent and each.made.position < until]
-        return [each for each in earlier if not each.is_dead_at(made) or (is_blind and each.has_ended_run)]
+        unseen = [each for each in earlier if each.has_ended_run and (self.has_rpc or each.call.ignores_result)]
+        return [each for each in earlier if each in unseen or not each.is_dead_at(made)]
+
+    def _is_made_by(self, other: Attempt) -> bool:
+        return other.call.inner == self.call.number and not other.retries and not self.attempt.retries
 
     def _attempts_that_could_substitute(self, until: float) -> list[Attempt]:
         start = self.attempt.made.position if self.task.needs_later_run else -1
-        return [each for each in self._competing_attempts(until) if each.last_start > start]
+        competing = [each for each in self._competing_attempts(until) if not (each.call.in_worker or self._is_made_by(each))]
+        return [each for each in competing if each.last_start > start]
 
 
 def _results_of(attempt: Attempt) -> set[Result]:
     """Return the results that a task can pass on to the tasks that have joined it."""
+    if not attempt.shares_result:
+        return set()
     calls = attempt.history.scenario.calls
     same_id = [call for call in calls if call is attempt.call or (call.id_label and call.id_label == attempt.call.id_label)]
-    results = {attempt.history.results.get(call.number) for call in same_id}
+    results = {attempt.history.result_of_task(call) for call in same_id}
     results |= {Result("FAILURE", "TaskRevokedError")} if attempt.about_its_id("revoking", "revoked") else set()
-    results |= {Result("FAILURE", "Failure")} if attempt.call.broken else set()
+    results |= {FAILED} if attempt.call.broken else set()
     results |= {Result("SUCCESS", value_of(attempt.call.number))} if attempt.runs else set()
     return {result for result in results if result and result.state in READY}

@@ -13,8 +13,10 @@ from typing import Any
 
 from celery import Celery, signals
 from celery.backends.redis import RedisBackend
+from celery.result import EagerResult
 from coord_celery import CoordUnavailable, Limit, LimitedTask, LockLost, SingletonTask, init_app, limited_task, singleton_task
 from coord_celery.messages.headers import MESSAGE_ID_HEADER, WHILE_QUEUED_HEADER, is_resent_id
+from coord_celery.running import finish
 
 from tests.coord_celery.generated.calls import Subject, context, number_in, transaction
 from tests.coord_celery.generated.generator import generate
@@ -100,7 +102,7 @@ def make_app(seeds: list[int], directory: str, broker: str, results: str, coord_
         coord_url=f"{coord_url.rstrip('/')}/{name}?timeout={'1s' if setup.disaster == 'outage' else '60s'}",
         coord_session_ttl={None: 120, "outage": 15, "kill": 4}[setup.disaster],
         coord_lease_margin=1,
-        coord_eager=True,
+        coord_eager=VARIABLE not in os.environ,
         coord_redeliver_after=False if setup.has_copies else None,  # the lease would restart the visibility timeout
     )
     app.subjects = {}
@@ -109,7 +111,28 @@ def make_app(seeds: list[int], directory: str, broker: str, results: str, coord_
             subject = app.subjects[f"{kind}{scenario.seed}"] = Subject(scenario, f"{kind}{scenario.seed}", Path(directory))
             subject.task = _declare(app, subject, is_plain=kind == "plain")
     app.task(name="blocker", shared=False, ignore_result=True)(_blocking_task)
+    app.task(name="caller", shared=False, ignore_result=True, bind=True)(_calling_task)
     return app
+
+
+def _calling_task(self: Any, name: str, number: int) -> None:
+    subject = self.app.subjects[name]
+    call = subject.scenario.calls[number]
+    with context.set(True):
+        subject.make([call], lambda: _call_directly(subject, call) if call.in_worker == "direct" else subject.send(call))
+
+
+def _call_directly(subject: Subject, call: Call) -> EagerResult:
+    """A direct call has no signals, so this logs its start and its end."""
+    delivery = _thread.delivery = _Delivery(subject, call, f"direct{call.number}", retries=0, outer=None)
+    args, kwargs = subject.arguments(call)
+    delivery.log("prerun")
+    try:
+        result = EagerResult(delivery.task_id, subject.task(*args, **kwargs), "SUCCESS")
+    except Exception as error:  # noqa: BLE001 - the checkers judge it
+        result = EagerResult(delivery.task_id, error, "FAILURE")
+    delivery.log("postrun", detail=result.state)
+    return result
 
 
 def _blocking_task(gate: str) -> None:
@@ -126,7 +149,7 @@ def _declare(app: Celery, subject: Subject, *, is_plain: bool) -> Any:
     spec, app_class = subject.scenario.task, app.Task
     options = {"name": subject.name, "shared": False, "lazy": False, "bind": spec.bind, "default_retry_delay": 0}
     options |= spec.celery_options | ({"autoretry_for": (Flaky,)} if spec.has_autoretry else {})
-    guard = {} if is_plain else _guard_options(subject.scenario)
+    guard = {} if is_plain else _guard_options(subject)
     is_subclass = spec.inherits == "subclass" and not is_plain
     base = _task_class(subject, {"singleton": SingletonTask, "limited": LimitedTask}[spec.kind] if is_subclass else app_class)
     if spec.inherits == "app":
@@ -140,13 +163,14 @@ def _declare(app: Celery, subject: Subject, *, is_plain: bool) -> Any:
         app.Task = app_class
 
 
-def _guard_options(scenario: Scenario) -> dict[str, Any]:
-    spec = scenario.task
+def _guard_options(subject: Subject) -> dict[str, Any]:
+    scenario, spec = subject.scenario, subject.scenario.task
 
     def check(number: int) -> None:
         if spec.context:
             context.get()
-        if scenario.calls[number].broken == "function" and VARIABLE in os.environ:
+        if VARIABLE in os.environ and _has_broken_function(subject, scenario.calls[number]):
+            subject.log.write("function_error", number)
             raise Failure("function")
 
     def key(account, number, **_):
@@ -166,6 +190,12 @@ def _guard_options(scenario: Scenario) -> dict[str, Any]:
     elif spec.limits:
         options["limits"] = [limit_of(scenario, each) for each in spec.limits]
     return options
+
+
+def _has_broken_function(subject: Subject, call: Call) -> bool:
+    if call.function_errors:
+        return sum(line.event == "function_error" for line in subject.history().of(call)) < call.function_errors
+    return call.broken == "function"
 
 
 def limit_of(scenario: Scenario, spec: LimitSpec) -> Limit:
@@ -394,5 +424,6 @@ def logging_publishes(app: Celery) -> Any:
 
 if VARIABLE in os.environ:
     app = make_app(**json.loads(os.environ[VARIABLE]))
+    finish.REQUEUE_S_MAX = finish.REQUEUE_S_MIN  # so eight requeues take ten seconds, and not three minutes
     _process_lifetime = contextlib.ExitStack()
     _process_lifetime.enter_context(logging_publishes(app))

@@ -13,8 +13,17 @@ from tests.coord_celery.generated.order import check_order
 from tests.coord_celery.generated.plain import check_plain
 from tests.coord_celery.generated.player import Player
 from tests.coord_celery.generated.revoked import check_revoked
-from tests.coord_celery.generated.scenario import Call, LimitSpec, Scenario, Setup, TaskSpec, value_of
-from tests.coord_celery.generated.served import CONFLICT, SKIPPED, check_served
+from tests.coord_celery.generated.scenario import (
+    FUNCTION_REQUEUES_MAX,
+    SCHEDULED_COUNTDOWN_S,
+    Call,
+    LimitSpec,
+    Scenario,
+    Setup,
+    TaskSpec,
+    value_of,
+)
+from tests.coord_celery.generated.served import CONFLICT, FAILED, SKIPPED, check_served
 from tests.coord_celery.generated.waiting import DELIVERIES_MAX, check_waiting
 
 REVOKED = Result("REVOKED")
@@ -79,7 +88,7 @@ def success(call):
     return Result("SUCCESS", value_of(call))
 
 
-def history(lines, results=(), calls=(), kind="singleton", limits=(), line_s=1, **options):
+def history(lines, results=(), calls=(), kind="singleton", limits=(), line_s=1, own_results=(), **options):
     """Return a history in which each line takes `line_s` seconds.  `calls` are those that differ from the default."""
     given = {call.number: call for call in calls}
     numbers = range(max(each.call or 0 for each in lines) + 1)
@@ -87,7 +96,7 @@ def history(lines, results=(), calls=(), kind="singleton", limits=(), line_s=1, 
         0, Setup("written"), TaskSpec(kind, options, limits=limits), tuple(given.get(each, Call(each)) for each in numbers)
     )
     lines = [each._replace(position=place, at=place * line_s) for place, each in enumerate(lines)]
-    return History(scenario, lines, dict(enumerate(results)), now=len(lines) * line_s)
+    return History(scenario, lines, dict(enumerate(results)), now=len(lines) * line_s, own_results=dict(own_results))
 
 
 def violations(checker, *arguments, **options):
@@ -147,14 +156,85 @@ def test_checker_reports_a_call_dropped_during_a_run_with_rerun_if_dirty():
     assert "call 1 was given up" in violations(check_served, lines, [success(0)] * 2, rerun_if_dirty=True)
 
 
-def test_checker_reports_a_skipped_call_that_no_later_run_covers():
-    lines = sent(0) + start(0) + sent(1) + no_run(1) + sent(2) + no_run(2) + revoke(1) + finish(0)
+BEHIND_WAITING = sent(0) + start(0) + sent(1) + no_run(1) + sent(2) + no_run(2)
+
+
+def test_call_behind_a_waiting_task_must_get_its_result():
+    def found(result, **more):
+        return violations(check_served, BEHIND_WAITING + finish(0) + run(1), [success(0), success(1), result], **more)
+
+    assert found(success(1)) == ""
+    assert "call 2 has not run" in found(success(0))
+    assert "call 2 was skipped" in found(SKIPPED)
+    assert found(SKIPPED, max_waiting=1) == found(SKIPPED, calls=[Call(2, ignores_result=True)]) == ""
+    assert "call 2 has not run" in found(success(1), calls=[Call(1, ignores_result=True)])
+
+
+@pytest.mark.parametrize("result", [SKIPPED, success(1)])
+def test_step_of_a_canvas_must_run_behind_a_waiting_task(result):
+    lines = BEHIND_WAITING + finish(0) + run(1)
+    assert "call 2" in violations(check_served, lines, [success(0), success(1), result], [Call(2, how="canvas")])
+
+
+def test_call_behind_a_revoked_task_must_run():
+    lines = BEHIND_WAITING + revoke(1) + finish(0)
+    assert violations(check_served, lines + run(2), [success(0), REVOKED, success(2)]) == ""
+    assert "call 2 has not run" in violations(check_served, lines, [success(0), REVOKED, REVOKED])
+    assert "call 2 was skipped" in violations(check_served, lines + run(2, task_id="new"), [success(0), REVOKED, SKIPPED])
+
+
+def test_checker_reports_a_dropped_call_that_no_later_run_covers():
+    lines, calls = BEHIND_WAITING + revoke(1) + finish(0), [Call(2, ignores_result=True)]
     results = [success(0), REVOKED, SKIPPED]
-    assert "call 2 was skipped" in violations(check_served, lines, results)
-    assert violations(check_served, lines + run(2, task_id="new"), results) == ""
+    assert "call 2 was skipped" in violations(check_served, lines, results, calls)
+    assert violations(check_served, lines + run(2, task_id="new"), results, calls) == ""
     retried = start(2, task_id="new") + delivery(2, "left body retries", "postrun RETRY", task_id="new")
-    assert violations(check_served, lines + retried + run(2, task_id="new", name="-retry", retries=1), results) == ""
-    assert violations(check_served, lines, results, max_waiting=1) == ""
+    assert violations(check_served, lines + retried + run(2, task_id="new", name="-retry", retries=1), results, calls) == ""
+
+
+@pytest.mark.parametrize(
+    "call",
+    [Call(0, inner=1), Call(0, ignores_result=True), Call(0, how="eager", in_worker="direct")],
+    ids=["its-caller", "stores-no-result", "direct"],
+)
+def test_checker_reports_a_duplicate_of_a_run_that_does_not_serve_it(call):
+    lines = sent(0) + start(0) + duplicate(1, 0) + finish(0)
+    assert "was given up" in violations(check_served, lines, [success(0)] * 2, [call])
+    assert violations(check_duplicates, sent(0) + start(0) + sent(1) + finish(0), calls=[call]) == ""
+
+
+def test_run_is_no_conflict_for_its_own_call():
+    lines = sent(0) + start(0) + sent(1) + no_run(1) + finish(0)
+    assert "call 1 was skipped" in violations(check_served, lines, [success(0), SKIPPED], [Call(0, inner=1)], on_conflict="skip")
+
+
+def test_calls_that_are_due_far_apart_are_no_duplicates():
+    later = [Call(number, countdown=SCHEDULED_COUNTDOWN_S) for number in (0, 1)]
+    assert violations(check_served, sent(0) + sent(1) + run(0), [success(0)], later[1:]) == ""
+    assert "call 1 was given up" in violations(check_served, sent(0) + duplicate(1, 0) + run(0), [success(0)] * 2, later[1:])
+    assert "call 1 was given up" in violations(check_served, sent(0) + duplicate(1, 0), calls=later[:1])
+
+
+def test_duplicate_with_an_id_of_its_own_must_have_a_result_under_that_id():
+    def found(lines, result):
+        return violations(check_served, sent(0) + lines + run(0), [success(0)] * 2, own_results={1: result})
+
+    joins = [line("made", 1), line("sent", 1), line("returned", 1, task_id="id0"), *no_run(1)]
+    assert found(joins, success(0)) == ""
+    assert "PENDING for ever" in found(joins, Result("PENDING"))
+    assert "call 1 was skipped" in found(joins, SKIPPED)
+    assert "under its own id" in found(duplicate(1, 0), Result("PENDING"))
+
+
+def test_call_fails_for_its_function_only_after_all_requeues():
+    def found(errors, call):
+        lines = sent(0) + [line("function_error", 0)] * errors + no_run(0, "failure Failure")
+        return violations(check_served, lines, [FAILED], [call])
+
+    assert found(FUNCTION_REQUEUES_MAX + 1, Call(0, broken="function")) == ""
+    assert "has failed after only" in found(FUNCTION_REQUEUES_MAX, Call(0, broken="function"))
+    assert "was requeued 9 times" in found(FUNCTION_REQUEUES_MAX + 2, Call(0, broken="function"))
+    assert "has not run" in found(1, Call(0, function_errors=1))
 
 
 @pytest.mark.parametrize(("on_conflict", "result"), [("skip", SKIPPED), ("fail", CONFLICT), ("join", success(0))])

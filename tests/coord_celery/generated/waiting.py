@@ -29,15 +29,14 @@ def _violations(history: History, call: Call) -> Iterator[str]:
     task_id = getattr(first(lines, "sent"), "task_id", None)
     own = [each for each in history.deliveries if (each.call, each.lines[0].task_id) == (call.number, task_id)]
     # A task that takes over another one's result goes back to the broker if that has not started, or will be retried.
-    has_rpc = scenario.setup.backend == "rpc"
-    may_join = scenario.task.on_conflict == "join" or (has_rpc and scenario.task.on_duplicate == "return")
-    if may_join:
+    if _may_join(history, call) or first(lines, "function_error"):
         return
+    has_no_state = scenario.setup.backend == "rpc" or call.ignores_result
     if call.countdown is None and any(line.event == "delayed" and not line.retries for line in lines):
         yield "has waited in the broker"
     attempts = [[each for each in own if each.retries == retries] for retries in (0, 1)]
     # A retry keeps the state of its first attempt if that still runs, and a revoked task keeps REVOKED.
-    if not (has_rpc or first(lines, "revoking")) and any(not _has_stored_waiting(each) for each in attempts[0][:-1]):
+    if not (has_no_state or first(lines, "revoking")) and any(not _has_stored_waiting(each) for each in attempts[0][:-1]):
         yield "has waited, but not as WAITING"
     # A pause, and an eager call, can take the room of any turn.
     allowed = DELIVERIES_MAX + sum(line.event == "pausing" for line in history.lines)
@@ -46,6 +45,17 @@ def _violations(history: History, call: Call) -> Iterator[str]:
         late = sum(later.lines[-1].at - each.lines[0].at > _CLAIM_S for each, later in itertools.pairwise(deliveries))
         if len(deliveries) - late > allowed:
             yield f"was delivered {len(deliveries)} times"
+
+
+def _may_join(history: History, call: Call) -> bool:
+    scenario = history.scenario
+    if scenario.task.on_conflict == "join" or call.number in history.own_results:
+        return True
+    if not scenario.task.merges_waiting or call.ignores_result or call.how == "canvas" or scenario.setup.backend == "rpc":
+        return False
+    # It joins only a task that has waited.
+    others = [each for each in scenario.calls if each is not call and scenario.key_of(each.number) == scenario.key_of(call.number)]
+    return any((line.event, line.detail) == ("postrun", "IGNORED") for each in others for line in history.of(each))
 
 
 def _has_stored_waiting(delivery: Delivery) -> bool:
