@@ -111,6 +111,8 @@ class _ScenarioBuilder:
         )
 
     def _options(self, kind: str) -> dict[str, Any]:
+        if kind == "singleton" and self.chance(0.25):
+            return {}  # the defaults promise the most
         if kind == "limited":
             options = {"limit": self.rng.choice((1, 1, 2)), "on_full": self.pick(wait=4, skip=1, fail=1)}
         else:

@@ -169,7 +169,7 @@ class _AttemptChecker:
             if answer.detail == "CoordUnavailable" and self.setup.disaster:
                 return "has run, although it has raised CoordUnavailable" if attempt.runs else None
             return f"has raised {answer.detail}"
-        if not attempt.is_sent and not self.call.after:
+        if self._is_unsent_duplicate():
             return self._violation_of_duplicate(answer) or self._violation_of_own_id()
         if self.call.number in self.history.own_results and not attempt.retries:
             if violation := self._violation_of_duplicate(answer):
@@ -190,6 +190,14 @@ class _AttemptChecker:
             return "was skipped, but no task that its options accept instead could still run"
         what = "has not been retried" if attempt.retries else "has not run"
         return f"{what}, and has no reason for its result {tuple(self.result)}"
+
+    def _is_unsent_duplicate(self) -> bool:
+        """The first duplicate of a task that expires still reaches a worker, under a new id."""
+        if self.call.after:
+            return False
+        if self.call.how == "eager" or self.task.on_duplicate == "replace":
+            return not self.attempt.is_sent
+        return not any(line.event == "sent" and not line.retries for line in self.history.of(self.call))
 
     def _first_id(self) -> str | None:
         """Return the task id under which the call has its result.  Its spare has another one."""
