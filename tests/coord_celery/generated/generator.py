@@ -53,6 +53,8 @@ def generate(seed: int) -> Scenario:
     setup = setup_of(seed)
     is_compared = seed % 4 == 3 and not (setup.disaster or setup.has_copies or setup.has_deploy)
     kind = _ConflictFreeScenarioBuilder if is_compared else _LimitsScenarioBuilder if seed % 4 == 2 else _ConflictScenarioBuilder
+    if seed % 8 == 5:
+        kind = _CrowdScenarioBuilder
     builder = kind(random.Random(seed), setup)
     builder.write()
     task = builder.task if builder.task.limits else _with_shared_limits(seed, builder.task)
@@ -403,6 +405,50 @@ class _ConflictScenarioBuilder(_ScenarioBuilder):
         if self.chance(0.6):
             self.release()
         self.step("end_disaster")
+
+
+class _CrowdScenarioBuilder(_ConflictScenarioBuilder):
+    """One task waits for its key, further calls rely on it, and it ends in any way."""
+
+    KINDS: Mapping[str, float] = {"singleton": 1}
+
+    def _options(self, kind: str) -> dict[str, Any]:
+        others = ({"rerun_if_dirty": True}, {"on_conflict": "join"}, {"on_duplicate": "ignore"}, {"cooldown": 0.2})
+        return dict(self.rng.choice(others)) if self.chance(0.5) else {}
+
+    def move(self) -> None:
+        if self.has_backlog or self.chance(0.4):
+            super().move()
+            return
+        if not self.held:
+            self.hold()
+        fate = self.pick(runs=3, revoke=2, wait_expired=1, starts=3)
+        waiting = self._waiting_task(expires=2 * EXPIRES_S if fate == "wait_expired" else None)
+        self.crowd()
+        if self.chance(0.5):
+            self.own_id()
+        if fate == "starts":
+            self._start(waiting)
+        elif fate != "runs":
+            self.step(fate, waiting)
+        if self.chance(0.5):
+            self.release()
+
+    def _waiting_task(self, expires: float | None) -> int:
+        id_label = f"id{len(self.calls)}" if self.chance(0.2) else None
+        number = self.call(key=0, how="send_task", expires=expires, id_label=id_label, ignores_result=self.chance(0.15))
+        self.seen(number, 1)
+        return number
+
+    def _start(self, waiting: int) -> None:
+        """The waiting task starts, and is killed or gets further duplicates."""
+        self.release()
+        self.hold_at(waiting, "body")
+        self.step("wait_running", waiting)
+        if self.can_kill and self.chance(0.6):
+            self.kill()
+        else:
+            self.crowd()
 
 
 class _LimitsScenarioBuilder(_ConflictScenarioBuilder):

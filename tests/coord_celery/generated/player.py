@@ -296,6 +296,10 @@ class Player:
 
         _wait_up_to(CALL_TIMEOUT_S if call.after else STEP_TIMEOUT_S, is_seen)
 
+    def wait_running(self, call: Call) -> None:
+        """Like `wait_held`, for a call that may not run."""
+        _wait_up_to(STEP_TIMEOUT_S, lambda: first(self.lines(call), "held", "success", "failure", "revoked"))
+
     def wait_held(self, call: Call) -> None:
         _wait_up_to(self._timeout_s, lambda: first(self.lines(call), "held", "raised") or self._has_result(call))
 
