@@ -5,6 +5,7 @@ import uuid
 import pytest
 from celery import Celery, chord, group, states
 from coord_celery import init_app, singleton_task
+from coord_celery.reservations import replies
 from coord_celery.running import joining
 from coord_celery.waiting.parking import parking_path
 
@@ -124,6 +125,54 @@ def test_skipped_call_runs_if_the_waiting_task_is_killed_after_its_start(app, de
             app.backend.mark_as_retry(waiting.id, RuntimeError("cancelled"))
     finish(sync)
     assert (waiting.state, skipped.get(60), ran) == (state, "third", ["third"])
+
+
+@only_stored
+def test_skipped_call_runs_if_the_joined_task_is_terminated_while_its_state_is_read(app, declare, ran, monkeypatch):
+    sync = declare()
+    with lock_of(sync, 7):
+        waiting, skipped = send(sync, "waits"), send(sync, "third")
+        lot = app.coord_link.client().parking(parking_path(app))
+        [queue] = [key.key for key in lot.info().keys if key.key.endswith(" next")]
+        lot.unpark(queue, lot.waiting(queue, 1)[0].id)
+    app.backend.store_result(waiting.id, None, states.STARTED)
+    stored_state = joining.results.stored_state
+
+    def read_and_revoke(task, task_id):
+        state = stored_state(task, task_id)
+        if task_id == waiting.id:
+            app.backend.mark_as_revoked(task_id, "terminated")
+        return state
+
+    monkeypatch.setattr(joining.results, "stored_state", read_and_revoke)
+    finish(sync)
+    assert (skipped.get(60), ran) == ("third", ["third"])
+
+
+@pytest.mark.parametrize("app", ["rpc"], indirect=True)
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_call_gets_one_result_if_the_waiting_task_leaves_while_it_subscribes(app, declare, ran, monkeypatch, is_forwarded):
+    sync = declare()
+    subscribe = replies.subscribe_message
+
+    def subscribe_too_late(*arguments):
+        monkeypatch.undo()
+        is_subscribed = subscribe(*arguments)
+        waiting.revoke()
+        if is_forwarded:
+            replies.forward(sync, waiting.id, states.SUCCESS, "forwarded", reply_to=None)
+        return is_subscribed
+
+    with lock_of(sync, 7):
+        waiting = send(sync, "waits")
+        monkeypatch.setattr(replies, "subscribe_message", subscribe_too_late)
+        late = send(sync, "late")
+    dispatch(app)
+    discard(sync, take(sync))
+    replies.forward(sync, waiting.id, states.SUCCESS, "forwarded", reply_to=None)
+    assert late.ready() is is_forwarded
+    finish(sync)
+    assert (late.get(60), ran) == ("forwarded" if is_forwarded else "late", ["late"])
 
 
 @only_stored
@@ -252,6 +301,30 @@ def test_duplicate_with_an_id_of_its_own_gets_the_result_under_that_id(declare, 
     run(sync, first)
     finish(sync)
     assert (ran, sync.AsyncResult(own_id).get(60)) == (["first"], "first")
+
+
+@pytest.mark.parametrize("app", ["rpc"], indirect=True)
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_call_with_an_id_of_its_own_gets_one_result_if_the_task_ends_while_it_subscribes(declare, ran, monkeypatch, is_forwarded):
+    sync = declare()
+    first = sync.delay(7, "first")
+    subscribe, forward = replies.subscribe, replies.forward
+
+    def subscribe_and_run(*arguments, **options):
+        is_subscribed = subscribe(*arguments, **options)
+        if not is_forwarded:
+            monkeypatch.setattr(replies, "forward", lambda *_: None)
+        run_next(sync)
+        monkeypatch.undo()
+        return is_subscribed
+
+    monkeypatch.setattr(replies, "subscribe", subscribe_and_run)
+    own_id = str(uuid.uuid4())
+    sync.apply_async((7, "second"), task_id=own_id)
+    forward(sync, first.id, states.SUCCESS, "first", reply_to=None)
+    assert sync.AsyncResult(own_id).ready() is is_forwarded
+    finish(sync)
+    assert ran == (["first"] if is_forwarded else ["first", "second"])
 
 
 @only_stored

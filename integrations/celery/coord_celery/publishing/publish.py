@@ -73,6 +73,7 @@ from coord_celery.reservations.reservation import (
     KeyTaken,
     Place,
     QueuedTask,
+    find_queued,
     now_or_later,
     reserve,
     withdraw,
@@ -481,17 +482,35 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
             wanted = replace(wanted, stands_in_for=outcome.silent)
             place = replace(place, lock=None)
         elif needs_reply and other_id != subscribed_id:
-            if replies.subscribe(task, other_id, own_id=wanted.task_id if call.has_own_id else ""):
-                subscribed_id = other_id  # the next iteration checks that the task has not ended meanwhile
-            else:
+            if not replies.subscribe(task, other_id, own_id=wanted.task_id if call.has_own_id else ""):
                 ignored_ids.add(other_id)
+            elif not call.has_own_id:
+                subscribed_id = other_id  # the next iteration checks that the task has not ended meanwhile
+            elif _stays_subscribed(call, client, outcome):
+                return _become_duplicate(call, outcome)
         else:
-            # The call is a duplicate.
-            _keep_in_case_of_loss(call, outcome)
-            read_first.remember(place.path, other_id, queued_at=_path_of(outcome))
-            return outcome
+            return _become_duplicate(call, outcome)
 
         reads = read_first.Reads(client)  # the next iteration needs fresh reads
+
+
+def _stays_subscribed(call: PreparedCall, client: Client, taken: KeyTaken) -> bool:
+    """Whether a call gets the other task's result under its own id.  It must know that before it reserves the key itself."""
+    if taken.reservation is not None:
+        queued = find_queued(read_first.Reads(client), taken.reservation.path, call.wanted.project)
+        if queued.task_id == taken.task_id:
+            return True
+    if call.place.lock is not None:
+        holder = client.lock(call.place.lock).holder()
+        if holder is not None and holder.owner.label == taken.task_id:
+            return True
+    return not replies.unsubscribe(call.task, taken.task_id, call.task.backend.oid, call.wanted.task_id)
+
+
+def _become_duplicate(call: PreparedCall, taken: KeyTaken) -> KeyTaken:
+    _keep_in_case_of_loss(call, taken)
+    read_first.remember(call.place.path, taken.task_id, queued_at=_path_of(taken))
+    return taken
 
 
 def _keep_in_case_of_loss(call: PreparedCall, taken: KeyTaken) -> None:

@@ -8,7 +8,8 @@ duplicate adds its own queue to a value in the cluster, and the worker sends the
 
 So either the worker finds the queue, or the caller finds the key free and sends a task of its own.
 
-A call that has a task id of its own adds that, too, and gets the result under this id: the entry is "<queue>,<task id>".
+A call that has a task id of its own adds that, too, and gets the result under this id: the entry is "<queue>,<task id>".  Such a
+call may run only if it has removed its entry again, or its id would get two results.
 """
 
 import logging
@@ -57,6 +58,30 @@ def subscribe(task: Task, task_id: str, *, own_id: str = "") -> bool:
 def subscribe_message(task: Task, task_id: str, request: Any) -> bool:
     """Like `subscribe`, for the caller of a message that a worker gives up for that task."""
     return _add(task, task_id, [_entry(request.reply_to, str(request.id))])
+
+
+def unsubscribe(task: Task, task_id: str, queue: str, own_id: str) -> bool:
+    """Remove the entry of a call with an id of its own.  Return False if a worker has taken it, and sends the result."""
+    value = task.app.coord_link.client().value(replies_path(task_id))
+    entry = _entry(queue, own_id)
+    while (stored := value.get()) is not None:
+        entries = stored.value.decode().split()
+        if entry not in entries:
+            break
+        entries.remove(entry)
+        if value.compare_and_set(stored.version, " ".join(entries).encode(), ttl=_QUEUES_TTL_S):
+            return True
+    return False
+
+
+def _take_entries(task: Task, task_id: str) -> list[str]:
+    """Delete the subscriptions, and return exactly those that were deleted."""
+    value = task.app.coord_link.client().value(replies_path(task_id))
+    while (stored := value.get()) is not None:
+        if value.delete(expected=stored.version):
+            entries: list[str] = stored.value.decode().split()
+            return entries[:QUEUES_MAX]
+    return []
 
 
 def _entry(queue: str, own_id: str) -> str:
@@ -110,12 +135,7 @@ def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | N
     if not are_forwarded(task):
         return
     try:
-        value = task.app.coord_link.client().value(replies_path(task_id))
-        stored = value.get()
-        if stored is None:
-            return
-        value.delete(expected=stored.version)
-        for entry in stored.value.decode().split()[:QUEUES_MAX]:
+        for entry in _take_entries(task, task_id):
             queue, _, own_id = map(unquote, entry.partition(","))
             if not own_id and queue == reply_to:
                 continue

@@ -352,7 +352,10 @@ def _give_up(run: Run, waiting: Outcome, blocker: Blocker | None, ahead: list[st
         if not replies.are_forwarded(run.task):
             return joining.join_waiting(run, ahead)
         outcome = joining.subscribe_to_waiting(run, ahead[0])
-        if outcome is None or ahead[0] not in _count_waiting(run)[1]:
+        if outcome is None:
+            return None
+        has_left = ahead[0] not in _count_waiting(run)[1]
+        if has_left and joining.unsubscribe(run, ahead[0]):
             return None
     if blocker is not None and not blocker.is_foreign:
         _ask(run, turn_queue="", to_park=parking.spare_wait(run.task, run.demand, ahead[0]))

@@ -55,6 +55,8 @@ def check(run: Run) -> Outcome | None:
             return None
         return requeue(run.options, SingletonConflict(run.key, other, "that task has no result yet"))
     was_skipped = OWN_ID_HEADER not in run.headers and run.options.rules.conflict == "wait"
+    if state in (states.PENDING, states.STARTED):  # do not read it again: it may be REVOKED by then
+        return None
     if state == states.REVOKED and was_skipped:  # its caller does not know that task, and has revoked nothing
         return None
     return results.result_of(run, other)
@@ -98,6 +100,11 @@ def subscribe_to_waiting(run: Run, parked_id: str) -> Outcome | None:
     if not replies.subscribe_message(run.task, other, run.request):
         return None
     return Outcome(Action.DROP, other=other, reason=f"task {other} already waits, and its caller gets that task's result")
+
+
+def unsubscribe(run: Run, parked_id: str) -> bool:
+    """Undo `subscribe_to_waiting`.  Return False if it is too late, and the caller gets that task's result."""
+    return replies.unsubscribe(run.task, task_id_of(parked_id), run.request.reply_to, run.task_id)
 
 
 def _wait_for(run: Run, other: str, holder: str | None) -> Outcome:
