@@ -8,6 +8,7 @@ from contextlib import closing
 from datetime import datetime
 
 from celery.app.trace import build_tracer
+from celery.worker import state as worker_state
 from celery.worker.request import Request
 from celery.worker.strategy import hybrid_to_proto2
 from coord_celery import callbacks
@@ -165,3 +166,18 @@ def parked(app):
 def lock_of(task, *args, label="another"):
     """Return the lock of a call, as another task that blocks the call would hold it."""
     return task.app.coord_link.client().lock(task.coord_options.rules.gate_path(task.name, task.coord_key(args, {})), label=label)
+
+
+def discard(task, message):
+    """Let the main process of a worker drop a revoked or expired message."""
+    request = worker_request(task, message)
+    worker_state.revoked.add(request.id)
+    assert request.revoked()
+    worker_state.revoked.discard(request.id)
+
+
+def send(task, text, **options):
+    """Send a call without checking for duplicates, and let a worker get it."""
+    result = task.app.send_task(task.name, (7, text), **options)
+    run_next(task)
+    return result

@@ -363,17 +363,6 @@ def test_text_is_refused_as_the_value_of_a_switch(app, name):
         Keyring.read(app), EventsSettings.read(app), app.coord_link.eager
 
 
-@pytest.mark.parametrize(
-    "setting", [{"coord_events_durability": "sync"}, {"coord_events_in_worker": True}, {"coord_events_logs": True}]
-)
-def test_setting_for_events_is_refused_without_a_topic_unless_events_are_turned_off(app, setting):
-    app.conf.update(setting)
-    with pytest.raises(ImproperlyConfigured, match="has no effect without coord_events_topic"):
-        EventsSettings.read(app)
-    app.conf.coord_events_topic = None
-    assert EventsSettings.read(app) is None
-
-
 def test_settings_list_matches_the_settings_that_the_plugin_reads():
     """Otherwise a correct name could be reported as misspelt."""
     source = "".join(path.read_text() for path in Path(coord_celery.__file__).parent.rglob("*.py"))

@@ -160,3 +160,44 @@ def test_next_run_waits_for_the_run_that_has_called_it_whatever_the_options_say(
     dispatch(app)
     run_next(poll)
     assert poll.AsyncResult(first.get()).get() == "second"
+
+
+def test_task_can_leave_its_next_call_to_a_task_that_it_sends(app, background):
+    @app.task(name="later", shared=False)
+    def later():
+        return call(poll, 10)
+
+    @singleton_task(app, name="poll", shared=False)
+    def poll(account):
+        sent = later.delay()
+        background(run_next, later).result()
+        return sent.id
+
+    first = poll.delay(7)
+    run_next(poll)
+    assert take(poll).headers["id"] == later.AsyncResult(first.get()).get() != first.id
+
+
+@pytest.mark.parametrize("how", ["retry", "call"])
+def test_next_run_is_sent_although_the_key_function_fails(app, monkeypatch, how):
+    is_down = []
+
+    def owner(account):
+        if is_down:
+            raise ConnectionError
+        return account
+
+    @singleton_task(app, name="poll", shared=False, bind=True, key=owner)
+    def poll(self, account):
+        is_down.append(True)
+        if how == "retry":
+            raise self.retry(countdown=1)
+        with monkeypatch.context() as patch:
+            patch.setattr(app.coord_link, "role", Role.POOL_PROCESS)
+            self.delay(account)
+
+    first = poll.delay(7)
+    run_next(poll)
+    assert (first.state, len(take_all(poll))) == ("RETRY" if how == "retry" else "SUCCESS", 1)
+    with pytest.raises(ConnectionError):
+        poll.delay(7)

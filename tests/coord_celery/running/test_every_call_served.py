@@ -13,7 +13,6 @@ from unittest import mock
 
 import pytest
 from celery import Task, states
-from celery.worker import state as worker_state
 from celery.worker.control import Panel
 from coord_celery import CoordUnavailable, limited_task, singleton_task
 from coord_celery.adapter.revoking import wrap_received_commands
@@ -24,24 +23,20 @@ from coord_celery.reservations.reservation import reserve
 from coord_core import errors
 from coord_core.client.jobs import Jobs
 from tests.coord_celery.publishing.queue_length import waiting
-from tests.coord_celery.queued import NOT_KEPT, dispatch, lock_of, parked, pending_of, run, run_next, take, take_due, worker_request
+from tests.coord_celery.queued import (
+    NOT_KEPT,
+    discard,
+    dispatch,
+    lock_of,
+    parked,
+    pending_of,
+    run,
+    run_next,
+    send,
+    take,
+    take_due,
+)
 from tests.support.waiting import until
-
-
-def discard(task, message):
-    """Let the main process of a worker drop a revoked or expired message."""
-    request = worker_request(task, message)
-    worker_state.revoked.add(request.id)
-    assert request.revoked()
-    worker_state.revoked.discard(request.id)
-
-
-def send(task, text, **options):
-    """Send a call without checking for duplicates, and let a worker get it."""
-    result = task.app.send_task(task.name, (7, text), **options)
-    run_next(task)
-    return result
-
 
 # --- revoked and expired tasks ---------------------------------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """A call that another task serves gets that task's result.  No result hangs, and none is a false None."""
 
 import uuid
+from contextlib import nullcontext
 
 import pytest
 from celery import Celery, chord, group, states
@@ -9,8 +10,7 @@ from coord_celery.reservations import replies
 from coord_celery.running import joining
 from coord_celery.waiting.parking import parking_path
 
-from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, take_all, worker_request
-from tests.coord_celery.running.test_every_call_served import discard, send
+from tests.coord_celery.queued import discard, dispatch, lock_of, parked, run, run_next, send, take, take_all, worker_request
 
 
 def finish(task):
@@ -373,3 +373,13 @@ def test_duplicate_with_an_id_of_its_own_waits_for_the_retry_of_a_scheduled_task
     run(sync, retry)
     finish(sync)
     assert sync.AsyncResult("mine").get(60) == "first"
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_calls_with_one_task_id_make_one_run(declare, ran, is_running):
+    sync = declare()
+    task_id = str(uuid.uuid4())
+    with lock_of(sync, 7, label=task_id) if is_running else nullcontext():
+        results = [sync.apply_async((7, text), task_id=task_id) for text in "abc"]
+    finish(sync)
+    assert ({result.id for result in results}, ran) == ({task_id}, [] if is_running else ["a"])

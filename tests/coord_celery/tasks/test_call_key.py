@@ -7,6 +7,8 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pytest
+from celery import Celery
+from coord_celery import singleton_task
 from coord_celery.definition.call_key import call_key
 from coord_celery.definition.key_text import GLOBAL_KEY
 from coord_celery.definition.parameters import Parameters
@@ -129,3 +131,11 @@ def test_argument_without_stable_text_is_refused_with_a_hint():
     """`repr` would differ between publisher and worker: two locks for one piece of work."""
     with pytest.raises(TypeError, match=r"argument 'a' has no stable key.*unique_on"):
         key_of(threading.Lock())
+
+
+@pytest.mark.parametrize("key", ["user-%s", "user:%(user_id)d"])
+def test_key_with_a_placeholder_for_percent_is_refused(key):
+    def sync(user_id): ...
+
+    with pytest.raises(ValueError, match="is not formatted with %"):
+        singleton_task(Celery(set_as_current=False), shared=False, lazy=False, key=key)(sync)

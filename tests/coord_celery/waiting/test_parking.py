@@ -73,14 +73,15 @@ def test_duplicates_wait_without_a_worker_and_run_in_order(shop, name, held):
     assert_no_overlap(runs)
 
 
-def test_later_task_is_skipped_if_one_with_its_key_already_waits(shop, name, held):
-    """A task that is sent later is skipped at run, because the waiting task does the work of both."""
+def test_later_task_gets_the_result_of_one_with_its_key_that_already_waits(shop, name, held):
+    """The waiting task does the work of both."""
     first, gate = held("guarded")
     second = shop.app.send_task(f"{SHOP}.guarded", (name,))
     shop.wait_parked(second)
-    assert shop.app.send_task(f"{SHOP}.guarded", (name,)).get(timeout=60) is None
+    third = shop.app.send_task(f"{SHOP}.guarded", (name,))
+    until(lambda: third.state == "WAITING", "it has joined the waiting task")
     shop.open_gate(gate)
-    assert first.get(timeout=60) < second.get(timeout=60)
+    assert first.get(timeout=60) < second.get(timeout=60) == third.get(timeout=60)
     assert len(shop.runs_of(name)) == 2
 
 

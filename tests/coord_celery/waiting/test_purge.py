@@ -248,7 +248,7 @@ def test_cluster_without_pending_calls_is_purged(app, mail):
 
 
 def test_spare_goes_with_its_task(app, declare):
-    sync = declare()
+    sync = declare(ignore_result=True)
     with lock_of(sync, 1):
         for _ in range(2):
             app.send_task("sync", (1,))

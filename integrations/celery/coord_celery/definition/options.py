@@ -67,7 +67,7 @@ class GuardOptions:
         if isinstance(self.limits, Limit | list):
             limits = [self.limits] if isinstance(self.limits, Limit) else self.limits
             object.__setattr__(self, "limits", tuple(limits))
-        if self.on_unavailable is not None:
+        if self.on_unavailable is not None and not isinstance(self.on_unavailable, str):
             object.__setattr__(self, "on_unavailable", tuple(self.on_unavailable))
         for name in ("wait_timeout", "cooldown", "queued_ttl", "debounce", "max_wait"):
             seconds = arguments.seconds(getattr(self, name, None))
@@ -353,6 +353,8 @@ def check_key_names(options: GuardOptions, parameters: dict[str, inspect.Paramet
 
 def check_constant_key(key: str, parameters: dict[str, inspect.Parameter]) -> None:
     """Raise `ValueError` if a key without braces is a list of the task's arguments, such as "user_id" or "shop, user.id"."""
+    if re.search(r"%(\(\w+\))?[sdr](?![A-Za-z0-9])", key):
+        raise ValueError(f'key={key!r} is not formatted with %, so all calls would have this one key: write it like "user-{{id}}"')
     fields = [field.strip() for field in key.split(",")]
     if all(re.split(r"[.\[]", field)[0] in parameters for field in fields):
         template = ",".join(f"{{{field}}}" for field in fields)

@@ -16,12 +16,6 @@ from coord_celery.config.setting_names import misconfigured, switch
 
 BUFFER = 10_000
 _DURABILITIES = ("async", "sync")
-_DEFAULTS = {
-    "coord_events_durability": "async",
-    "coord_events_buffer": BUFFER,
-    "coord_events_in_worker": False,
-    "coord_events_logs": False,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +35,6 @@ class EventsSettings:
         conf: Any = app.conf
         topic = conf.get("coord_events_topic")
         if not topic:
-            _check_unused(conf)
             return None
         durability, buffer = conf.get("coord_events_durability", "async"), conf.get("coord_events_buffer", BUFFER)
         if not str(topic).startswith("/"):
@@ -60,13 +53,3 @@ class EventsSettings:
         if settings is None:
             raise misconfigured('coord_events_topic is not set; set it to a path such as "/celery/events"', app.conf)
         return settings
-
-
-def _check_unused(conf: Any) -> None:
-    """Raise `ImproperlyConfigured` for a setting that needs a topic, unless the app has turned events off with an empty one."""
-    if "coord_events_topic" in conf:
-        return
-    for name, default in _DEFAULTS.items():
-        if conf.get(name) not in (None, default):
-            advice = 'set that to a path such as "/celery/events", or to None for no events'
-            raise misconfigured(f"{name} has no effect without coord_events_topic: {advice}", conf)

@@ -9,6 +9,7 @@
     retry, autoretry         reserves the key again, and is always sent: a retry is never a duplicate of itself
     member of a canvas       sent without a check, because other tasks already know its id; the worker decides
     with `link`              sent without a check if on_duplicate="return": a dropped duplicate would never call its callback
+    key function fails       a retry, or a call in a worker, is sent without a check.  Other callers get the error
     worker's event loop      sent without a check, because the loop must not wait for the cluster
     outage, or full cluster  sent without a reservation, but with its time, unless `on_unavailable` says "raise" (`outage.py`)
     expires before its ETA   sent without a check, because it can serve no other call
@@ -32,17 +33,19 @@ from typing import Any
 from uuid import UUID
 
 from celery import Celery, states
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.result import EagerResult
 from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu.exceptions import EncodeError
 from kombu.utils.uuid import uuid
 
 from coord_celery.adapter.sending import Send
-from coord_celery.cluster.link import AppLink, ProcessConnection
+from coord_celery.cluster.link import AppLink, ProcessConnection, Role
 from coord_celery.cluster.paths import singleton_paths
 from coord_celery.cluster.revoked import record_path, will_not_serve
 from coord_celery.config.project import Project
 from coord_celery.definition.call_key import check_key_arguments, key_of_message, set_tenant_header
-from coord_celery.errors import DuplicateTask, no_room, not_sent
+from coord_celery.errors import DuplicateTask, KeyArgumentError, SingletonError, no_room, not_sent
 from coord_celery.events.calls import calls
 from coord_celery.messages.headers import (
     CALL_TIME_HEADER,
@@ -150,7 +153,11 @@ class PreparedCall:
     @property
     def has_own_id(self) -> bool:
         """Whether the caller has chosen the task id, or has got it from a task class that has kept the call for later."""
-        return GIVEN_ID_HEADER in self.headers
+        return GIVEN_ID_HEADER in self.headers and ENTRY_HEADER not in self.headers  # a beat waits for no result
+
+    def needs_own_result(self, other_id: str) -> bool:
+        """Whether the result of the task with this id must also be stored under the call's id, if the call is its duplicate."""
+        return self.has_own_id and self.wants_result and other_id != self.wanted.task_id
 
     @property
     def can_serve(self) -> bool:
@@ -227,7 +234,13 @@ def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, 
         return _send_unreserved(task, task_id, headers, send)
 
     serializer = options.get("serializer") or task.serializer
-    key = key_of_message(task, args, kwargs, headers, serializer)
+    try:
+        key = key_of_message(task, args, kwargs, headers, serializer)
+    except Exception as error:
+        if not _is_sent_without_key(link, options, error):
+            raise
+        _throttled_log.warning("%s is sent without a check for duplicates: its key has raised %s", task.name, type(error).__name__)
+        return _send_unreserved(task, task_id, headers, send)
     if task.singleton.rules.drops_older_calls:
         delay_s = task.singleton.debounce or _seconds_until_due(task, options)
         return newest.publish(task, key, headers, options, delay_s, send)
@@ -236,6 +249,16 @@ def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, 
     lock, path = singleton_paths(task.name, key)
     place = Place.of(wanted, path, None if task.singleton.rules.is_free_while_running else lock)
     return PreparedCall(task, key, wanted, place, headers, options, send)
+
+
+def _is_sent_without_key(link: AppLink, options: dict[str, Any], error: Exception) -> bool:
+    """Whether a call whose key function has raised an error is left to a worker, which tries that function again.
+
+    An error would end a retry for good, and also a task that schedules its next run.  Other callers can handle it.
+    """
+    if isinstance(error, KeyArgumentError | EncodeError | SoftTimeLimitExceeded | SingletonError):
+        return False
+    return bool(options.get("retries")) or link.role is not Role.PRODUCER
 
 
 def reserve_and_send(call: PreparedCall) -> Any:
@@ -471,7 +494,8 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
         if is_running and (other_id == ended_id or has_ended(task, other_id)):
             # The other task has its result, and is about to release the lock.
             ended_id = other_id
-            if time.monotonic() >= deadline_s:
+            may_be_old_result = other_id == wanted.task_id
+            if may_be_old_result or time.monotonic() >= deadline_s:
                 ignored_ids.add(other_id)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
@@ -482,9 +506,10 @@ def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTak
             wanted = replace(wanted, stands_in_for=outcome.silent)
             place = replace(place, lock=None)
         elif needs_reply and other_id != subscribed_id:
-            if not replies.subscribe(task, other_id, own_id=wanted.task_id if call.has_own_id else ""):
+            needs_own_id = call.needs_own_result(other_id)
+            if not replies.subscribe(task, other_id, own_id=wanted.task_id if needs_own_id else ""):
                 ignored_ids.add(other_id)
-            elif not call.has_own_id:
+            elif not needs_own_id:
                 subscribed_id = other_id  # the next iteration checks that the task has not ended meanwhile
             elif _stays_subscribed(call, client, outcome):
                 return _become_duplicate(call, outcome)
@@ -549,7 +574,7 @@ def _handle_duplicate(call: PreparedCall, taken: KeyTaken) -> Any:
     task = call.task
     if MONITORED_HEADER in call.headers:
         send_to_be_skipped(taken.task_id, call.headers, call.send)
-    if call.has_own_id and call.wants_result and is_readable(task.backend):
+    if call.needs_own_result(taken.task_id) and is_readable(task.backend):
         joining = {JOINED_HEADER: taken.task_id, OWN_ID_HEADER: _path_of(taken)}
         call.send(task_id=call.task_id, headers=call.headers | joining, link=None)
 

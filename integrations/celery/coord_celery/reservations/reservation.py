@@ -104,6 +104,10 @@ class QueuedTask:
             return True
         return lock is not None and self.stands_in_for.is_lost(lock, self.task_id)
 
+    def continues(self, task_id: str) -> bool:
+        """Whether this is the retry of the task with this id, or its message once more.  A beat gives both the same id."""
+        return task_id == self.task_id and (self.is_retry or self.message_id == task_id)
+
     def is_due_with(self, queued: QueuedTask) -> bool:
         """Whether a queued task is due near enough to this call to serve it.  A task that is overdue counts as due now."""
         if queued.is_retry and not self.is_scheduled:
@@ -277,7 +281,7 @@ def _read_lock(reads: Reads, lock: str | None, *, only_prefetched: bool = False)
 
 
 def _is_duplicate_of_queued(wanted: QueuedTask, queued: QueuedTask, lock: LockState | None, ignored_ids: Collection[str]) -> bool:
-    if queued.task_id == wanted.task_id or queued.task_id in ignored_ids:
+    if queued.message_id == wanted.message_id or queued.task_id in ignored_ids or wanted.continues(queued.task_id):
         return False
     if not wanted.is_due_with(queued):
         return False
@@ -287,7 +291,7 @@ def _is_duplicate_of_queued(wanted: QueuedTask, queued: QueuedTask, lock: LockSt
 
 
 def _is_duplicate_of_holder(wanted: QueuedTask, holder: Owner, ignored_ids: Collection[str]) -> bool:
-    if holder.label == wanted.task_id:  # the task is publishing its own retry
+    if wanted.continues(holder.label):
         return False
     if holder.label in ignored_ids or is_direct_call(holder.label):
         return False

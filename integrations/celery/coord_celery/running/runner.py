@@ -80,11 +80,14 @@ def own_run(task: Guarded) -> Run | None:
 
 
 def ids_of_callers(task: Guarded) -> list[str]:
-    """Return the ids of the task's runs for which this thread may work, the outermost first."""
+    """Return the ids of the tasks for which this thread may work: runs of `task`, the outermost first, and then their parent."""
     runs = (*_runs.stack, getattr(task, "coord_run", None))
     ids = [run.task_id for run in runs if run is not None and run.task.name == task.name]
     if not _runs.stack and task.app.coord_link.role is Role.POOL_PROCESS:  # its only task has started this thread
         ids += map(str, _traced)
+    caller = task.app.current_worker_task
+    if caller and caller.name != task.name and caller.request.parent_id:  # a task may leave its next call to a task that it sends
+        ids.append(str(caller.request.parent_id))
     return ids
 
 
