@@ -119,7 +119,8 @@ def test_wait_counts_from_the_start_of_the_outage(monkeypatch):
 def test_message_waits_for_the_timeout_of_the_url_only_if_a_requeue_would_cost_it(app, declare, monkeypatch, options, expected_s):
     task = declare(**options)
     monkeypatch.setattr(Contact, "wait", wait := Mock())
-    with admission.short_waits(SimpleNamespace(task=task, options=task.coord_options, is_inline=False, has_started=False)):
+    run = SimpleNamespace(task=task, options=task.coord_options, is_inline=False, has_started=False, spares_caller=False)
+    with admission.short_waits(run):
         app.coord_link.client()
     app.coord_link.client()
     wait.assert_called_once_with(expected_s)

@@ -341,7 +341,7 @@ def test_joining_task_fails_with_lock_lost_if_the_running_task_lost_its_lock(mon
     task = app.tasks["tests.coord_celery.shop.guarded"]
     joined = SimpleNamespace(state=states.FAILURE, result=LockLost("k", None, "the lease is about to end"))
     monkeypatch.setattr(type(task), "AsyncResult", lambda *_: joined)
-    monkeypatch.setattr(admission, "_check_timeout_and_join", lambda run: results.result_of(run, "joined"))
+    monkeypatch.setattr(admission.joining, "check", lambda run: results.result_of(run, "joined"))
     outcome = trace_task(task, "joining", ("k",), {}, {"id": "joining", "delivery_info": {}}, app=app).info
     assert (outcome.state, type(outcome.retval)) == (states.FAILURE, LockLost)
 

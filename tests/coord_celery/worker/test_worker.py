@@ -282,7 +282,7 @@ def held_under(shop, task_name, name, label):
 def test_second_delivery_waits_for_the_end_of_the_first(shop, name):
     """The first attempt with this task id still holds the lock, so the second delivery is parked, not skipped or run."""
     first_attempt = held_under(shop, "guarded_once", name, f"twice-{name}")
-    result = shop.task("guarded_once").apply_async((name,), task_id=f"twice-{name}")
+    result = shop.app.send_task(shop.task("guarded_once").name, (name,), task_id=f"twice-{name}")
     shop.wait_parked(result)
     assert shop.runs_of(name) == []
     first_attempt.release()
