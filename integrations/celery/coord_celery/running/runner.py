@@ -81,8 +81,10 @@ def own_run(task: Guarded) -> Run | None:
 
 def ids_of_callers(task: Guarded) -> list[str]:
     """Return the ids of the tasks for which this thread may work: runs of `task`, the outermost first, and then their parent."""
-    runs = (*_runs.stack, getattr(task, "coord_run", None))
-    ids = [run.task_id for run in runs if run is not None and run.task.name == task.name]
+    runs = [run for run in (*_runs.stack, getattr(task, "coord_run", None)) if run is not None and run.task.name == task.name]
+    if runs and task.app.coord_link.eager:  # a test makes its second call from inside of an eager run
+        runs = [run for run in runs if not run.is_inline or run.has_returned]
+    ids = [run.task_id for run in runs]
     if not _runs.stack and task.app.coord_link.role is Role.POOL_PROCESS:  # its only task has started this thread
         ids += map(str, _traced)
     caller = task.app.current_worker_task
