@@ -110,13 +110,16 @@ class Values(WithoutHolders):
         if failure is not None:
             return failure
         is_held = operation.unless_held != "" and self._names.is_held(operation.unless_held)
-        is_blocked = is_held or any(self._names.look_up(path) is not None for path in operation.unless_exist)
+        is_taken = any(self._names.look_up(path) is not None for path in operation.unless_exist)
         known = self._value_of_published_id(operation.path) if self._published.count else None
         value = self._names.find(operation.path, Value)
         if type(value) is Failed:
             return value
-        if is_blocked or (operation.expected is not None and not _has_expected_version(known or value, operation.expected)):
-            return _conflict(known or value)
+        found = known or value
+        if is_held or is_taken:
+            return _conflict(found)
+        if not _has_expected_version(found, operation.expected):
+            return _conflict(found)
         total = self._bytes + len(operation.value) - (0 if value is None else len(value.content))
         if total > VALUES_BYTES_MAX:
             return failures.over_limit("bytes of all values", VALUES_BYTES_MAX, total)

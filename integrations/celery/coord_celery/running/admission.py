@@ -573,7 +573,7 @@ def _message_of(run: Run) -> Message:
 def _is_step(run: Run) -> bool:
     """Whether the message is a part of a canvas.  A callback has a parent, but unlike a task's own call, it has no reservation."""
     request = run.request
-    if request.chain or request.callbacks or request.chord or request.group:
+    if any((request.chain, request.callbacks, request.chord, request.group)):
         return True
     return bool(request.parent_id) and RESERVATION_HEADER not in run.headers
 
