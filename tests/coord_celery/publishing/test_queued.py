@@ -214,6 +214,16 @@ def test_late_message_waits_in_the_cluster_while_its_copy_runs(app, declare, pro
         running.result(60)
 
 
+def test_failed_publish_does_not_free_the_key_of_a_delayed_task(app, declare, monkeypatch):
+    sync = declare()
+    scheduled = sync.apply_async((7,), countdown=3600)
+    with monkeypatch.context() as broken:
+        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            sync.delay(7)
+    assert sync.apply_async((7,), countdown=3600).id == scheduled.id
+
+
 def test_call_is_no_duplicate_of_a_task_that_the_last_release_has_scheduled(app, declare):
     """That release has only one reservation for each key."""
     sync, now = declare(), time.time()
