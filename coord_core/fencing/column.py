@@ -8,12 +8,12 @@ The rows that an UPDATE was to change are those that its WHERE clause names by p
 later holder may have changed the row so that they do not match any more. If the WHERE clause names no key, they are the rows
 that match it.
 
-A row that is deleted has no token to compare with. So the column protects rows that stay, and `SqlFences` protects the others.
+A row that is deleted has no token to compare with. So a missing row is refused, and `SqlFences` protects rows that come and go.
 """
 
 from __future__ import annotations  # public signatures have types that only type checkers import
 
-import logging
+import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, TypeGuard
 
@@ -29,12 +29,6 @@ from coord_core.fencing.tokens import TOKEN_MAX, Fencing, Holding, fencing_of, s
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
-
-logger = logging.getLogger("coord.fencing")
-
-#: Columns for which a missing row was already logged.  The set is global because programs may create a `FencedColumn` for each
-#: write.
-_warned_columns: set[str] = set()
 
 
 class FencedColumn:
@@ -54,17 +48,16 @@ class FencedColumn:
 
     Args:
         column: The column of the tokens.
-        row_required: Raise `StaleToken` if there is no row, instead of returning 0: a later
-            holder may have deleted it. If it is not set, a missing row is also logged, once:
-            a program that inserts it may undo that deletion.
+        row_required: Raise `StaleToken` if a row is missing, because a later holder may have
+            deleted it. With False, such a row is only not counted.
     """
 
-    def __init__(self, column: sa.Column[Any], *, row_required: bool | None = None) -> None:
+    def __init__(self, column: sa.Column[Any], *, row_required: bool = True) -> None:
         if not isinstance(column.type, sa.Integer) or isinstance(column.type, sa.SmallInteger):
             raise InvalidRequest(f"{column} must be a BigInteger: its type {column.type!r} is too small for tokens", field="column")
         self._column = column
         self._row_required = row_required
-        self._in_database = TokenColumn(column, locks=False)
+        self._in_database = TokenColumn(column)
 
     def execute(self, db: sa.Connection | Session, statement: sa.Update, holding: Holding, *, name: str | None = None) -> int:
         """Execute an UPDATE if no later holder has written one of its rows.
@@ -80,13 +73,12 @@ class FencedColumn:
             name: Name for the error message.
 
         Returns:
-            The number of rows that were changed. If no row has that primary key, it is 0 and
-            no token was compared. Then call `SqlFences.guard` before you write anything else
-            in this transaction, such as the missing row.
+            The number of rows that were changed.
 
         Raises:
-            StaleToken: A later holder has written one of the rows. Do not catch it inside the
-                transaction, so that the transaction rolls back.
+            StaleToken: A later holder has written one of the rows. Or a row is missing: one that
+                the statement names by its key, or any row that matches a statement without a key.
+                Do not catch it inside the transaction, so that the transaction rolls back.
             InvalidRequest: There is no transaction, or the database's column is too small for the
                 token.
         """
@@ -104,27 +96,16 @@ class FencedColumn:
             check_in_transaction(connection)
             if written > 0 and keys and all(each.operator is operators.eq for each in keys):
                 return written  # the only matching row was written and is now locked
-            if not self._compare_tokens(connection, statement, keys, fencing) and written < 1:
-                self._handle_missing_row(fencing)
+            existing = self._compare_tokens(connection, statement, keys, fencing)
+            is_row_missing = existing < _count_named_rows(keys) if keys else written < 1
+            if is_row_missing and self._row_required:
+                raise StaleToken(
+                    f"a row of {self._column.table} is missing, so token {fencing.token} of {fencing.name} cannot be compared: "
+                    "a later holder may have deleted it; stop. If rows may be missing, pass row_required=False and use SqlFences",
+                    name=fencing.name,
+                    token=fencing.token,
+                )
         return written
-
-    def _handle_missing_row(self, fencing: Fencing) -> None:
-        """Handle an UPDATE that found no row to compare with: raise `StaleToken` or warn, as `row_required` says."""
-        if self._row_required:
-            raise StaleToken(
-                f"no row has a token to compare with token {fencing.token} of {fencing.name}: "
-                "a later holder may have deleted it; stop",
-                name=fencing.name,
-                token=fencing.token,
-            )
-        if self._row_required is None and str(self._column) not in _warned_columns:
-            _warned_columns.add(str(self._column))
-            logger.warning(
-                "%s: there was no row with a token to compare.  If the program inserts it, it may undo a later holder's deletion.  "
-                "If rows are deleted under the lock, use SqlFences.  row_required=True refuses such writes, and row_required=False "
-                "accepts them without this warning",
-                self._column,
-            )
 
     async def execute_async(
         self, db: AsyncConnection | AsyncSession, statement: sa.Update, holding: Holding, *, name: str | None = None
@@ -134,8 +115,8 @@ class FencedColumn:
 
     def _compare_tokens(
         self, connection: sa.Connection, statement: sa.Update, keys: list[BinaryExpression[Any]], fencing: Fencing
-    ) -> bool:
-        """Raise `StaleToken` if a row has a greater token; return whether there are rows with these keys."""
+    ) -> int:
+        """Raise `StaleToken` if a row has a greater token; return how many rows have these keys."""
         column = self._column
         query = sa.select(column)
         if keys:
@@ -157,7 +138,7 @@ class FencedColumn:
             connection.execute(
                 sa.update(column.table).where(*keys).values({**_values_without_onupdate(column), column: _token_literal(fencing)})
             )
-        return bool(tokens)
+        return len(tokens)
 
 
 def _token_literal(fencing: Fencing) -> BindParameter[int]:
@@ -175,6 +156,16 @@ def _conditions_on_key(statement: sa.Update) -> list[BinaryExpression[Any]]:
     key = statement.table.primary_key
     found = [each for each in _split_and_conditions(statement.whereclause) if _is_key_condition(each, key)]
     return found if {each.left.key for each in found} == {column.key for column in key} else []
+
+
+def _count_named_rows(keys: list[BinaryExpression[Any]]) -> int:
+    """Return how many primary keys meet all these conditions."""
+    values: dict[str | None, set[Any]] = {}
+    for condition in keys:
+        given = condition.right.effective_value
+        named = set(given) if condition.operator is operators.in_op else {given}
+        values[condition.left.key] = values.get(condition.left.key, named) & named
+    return math.prod(len(each - {None}) for each in values.values())
 
 
 def _split_and_conditions(condition: ColumnElement[Any] | None) -> Iterator[ColumnElement[Any]]:

@@ -4,7 +4,7 @@ A header that does not have exactly this form is refused: a token that is not un
 everything but letters, digits and `/._-~:` is percent-encoded UTF-8. A service trusts the header. Accept it only from callers that
 you trust: a token that is far too large would lock out all others.
 
-The middleware refuses requests with a stale token before the application sees them.
+The middleware refuses requests with a stale token, and writes without a token, before the application sees them.
 It remembers a token when its request arrives, so it refuses late requests, and requests that were sent again after
 a later holder's. A request that was accepted may still be slow inside the application. If the application writes to a database,
 guard those writes as well, in their transaction, with the token that the middleware passes on (`environ["coord.fencing"]`,
@@ -35,6 +35,8 @@ HEADER = "Coord-Fencing-Token"
 STALE_STATUS = 412
 _HEADER_PATTERN = re.compile(r'name="([A-Za-z0-9/._~:%-]{1,2048})", ?token=([0-9]{1,16})', re.ASCII)
 _BODY_BYTES_MAX = 64 * 1024
+#: The methods that only read (RFC 9110, 9.2.1).
+_SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 
 
 def fencing_header(holding: Holding, *, name: str | None = None) -> dict[str, str]:
@@ -122,7 +124,7 @@ class _RequestRejected(Exception):
 
 
 class WsgiFencing:
-    """WSGI middleware that refuses requests with a stale fencing token.
+    """WSGI middleware that refuses requests with a stale fencing token, and writes without one.
 
         app = WsgiFencing(app, MemoryFences())
 
@@ -130,18 +132,20 @@ class WsgiFencing:
         app: The application.
         store: Remembers the tokens: `MemoryFences`, `RedisFences` or
             `SqlFences(...).store(engine)`.
-        required: Refuse requests without a token.
+        required: Which requests need a token. None: all but GET, HEAD, OPTIONS and TRACE.
+            True: all. False: none.
     """
 
-    def __init__(self, app: WsgiApp, store: Store, *, required: bool = False) -> None:
+    def __init__(self, app: WsgiApp, store: Store, *, required: bool | None = None) -> None:
         self._app = app
         self._store = store
         self._required = required
 
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
         try:
+            needs_token = _needs_token(environ.get("REQUEST_METHOD", "GET"), self._required)
             # A WSGI server joins repeated headers with commas, so a repeated fencing header fails to parse.
-            fencing = _parse_optional_header(environ.get("HTTP_COORD_FENCING_TOKEN"), self._required)
+            fencing = _parse_optional_header(environ.get("HTTP_COORD_FENCING_TOKEN"), needs_token)
             if fencing is not None:
                 environ[KEY] = fencing
                 with _reject_stale_token():
@@ -156,7 +160,7 @@ class WsgiFencing:
 
 
 class AsgiFencing:
-    """ASGI middleware that refuses requests with a stale fencing token.
+    """ASGI middleware that refuses requests with a stale fencing token, and writes without one.
 
         app = AsgiFencing(app, MemoryFences())
 
@@ -164,10 +168,10 @@ class AsgiFencing:
         app: The application.
         store: Remembers the tokens: `MemoryFences`, `RedisFences`, `AsyncRedisFences` or
             `SqlFences(...).store(engine)`. A blocking store runs on a thread.
-        required: Refuse requests without a token. WebSockets may be opened without one.
+        required: As for `WsgiFencing`. WebSockets may be opened without a token.
     """
 
-    def __init__(self, app: AsgiApp, store: Store, *, required: bool = False) -> None:
+    def __init__(self, app: AsgiApp, store: Store, *, required: bool | None = None) -> None:
         self._app = app
         self._store = store
         self._required = required
@@ -186,7 +190,8 @@ class AsgiFencing:
 
         wanted = HEADER.lower().encode()
         values = [value.decode("latin-1") for name, value in scope.get("headers", ()) if name.lower() == wanted]
-        fencing = _parse_optional_header(", ".join(values) if values else None, self._required and scope["type"] == "http")
+        needs_token = scope["type"] == "http" and _needs_token(scope.get("method", "GET"), self._required)
+        fencing = _parse_optional_header(", ".join(values) if values else None, needs_token)
         if fencing is None:
             return
         scope[KEY] = fencing
@@ -216,6 +221,12 @@ def _reject_stale_token() -> Iterator[None]:
         yield
     except StaleToken as error:
         raise _RequestRejected(STALE_STATUS, refusal(error)) from error
+
+
+def _needs_token(method: str, required: bool | None) -> bool:
+    if required is None:
+        return method not in _SAFE_METHODS
+    return required
 
 
 def _parse_optional_header(value: str | None, required: bool) -> Fencing | None:

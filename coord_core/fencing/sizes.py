@@ -55,16 +55,10 @@ class _ColumnLimit:
 
 
 class TokenColumn:
-    """Checks the fencing token column as it is actually defined in each database.
+    """Checks the fencing token column as it is actually defined in each database.  `column` is as the program declares it."""
 
-    Args:
-        column: The column, as the program declares it.
-        locks: The guard relies on the lock of the row until the transaction ends.
-    """
-
-    def __init__(self, column: sa.Column[Any], *, locks: bool) -> None:
+    def __init__(self, column: sa.Column[Any]) -> None:
         self._column = column
-        self._locks = locks
 
     def check(self, connection: sa.Connection, token: int) -> None:
         """Raise `InvalidRequest` if this token does not fit.  Call it before the first write."""
@@ -127,7 +121,7 @@ class TokenColumn:
 
     def _cache_and_key(self, connection: sa.Connection, schema: str | None) -> tuple[dict[Any, int], Any]:
         """Return the cached sizes of this engine's columns, and the cache key of this column."""
-        return _COLUMN_LIMIT_CACHE.setdefault(connection.dialect, {}), (schema, self._table.name, self._column.name, self._locks)
+        return _COLUMN_LIMIT_CACHE.setdefault(connection.dialect, {}), (schema, self._table.name, self._column.name)
 
     def _query_column_limit(self, connection: sa.Connection, schema: str | None) -> _ColumnLimit:
         quote = connection.dialect.identifier_preparer.quote
@@ -153,18 +147,17 @@ class TokenColumn:
         return _ColumnLimit()
 
     def _check_engine(self, connection: sa.Connection, schema: str | None) -> None:
-        """Warn of a table that cannot roll back; raise `InvalidRequest` if its rows must stay locked."""
+        """Raise `InvalidRequest` if the table cannot roll back."""
         try:
             options = sa.inspect(connection).get_table_options(self._table.name, schema)
         except sa.exc.SQLAlchemyError:
             return  # Skip the check. The table may be a view that this user can write to but not inspect, for example.
         engine = next((str(value) for key, value in options.items() if key.endswith("_engine")), "")
-        if engine.lower() not in _NON_TRANSACTIONAL_ENGINES:
-            return
-        problem = f"the table {self._table} uses the storage engine {engine}, which has no transactions"
-        if self._locks:
-            raise InvalidRequest(f"{problem}: change it to InnoDB", field="column")
-        logger.warning("%s: if a guard refuses an UPDATE of several rows, some stay changed; change it to InnoDB", problem)
+        if engine.lower() in _NON_TRANSACTIONAL_ENGINES:
+            raise InvalidRequest(
+                f"the table {self._table} uses the storage engine {engine}, which has no transactions: change it to InnoDB",
+                field="column",
+            )
 
 
 def _mysql_type_limit(type_: str) -> int:

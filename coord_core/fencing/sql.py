@@ -78,7 +78,7 @@ class SqlFences:
             mysql_engine="InnoDB",
             mariadb_engine="InnoDB",
         )
-        self._in_database = TokenColumn(self.table.c.token, locks=True)
+        self._in_database = TokenColumn(self.table.c.token)
         self._upsert_statements = _upsert_statements(self.table)
         self._read = sa.select(self.table.c.token).where(self.table.c.name == sa.bindparam("name")).with_for_update()
 

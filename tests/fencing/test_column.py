@@ -8,7 +8,6 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from coord_core.errors import InvalidRequest, StaleToken
 from coord_core.fencing import FencedColumn, SqlFences
-from coord_core.fencing import column as column_module
 from tests.fencing.conftest import fresh_schema
 
 NAME = "/jobs/nightly"
@@ -29,6 +28,7 @@ class Job(Base):
 
 jobs: Any = Job.__table__
 column = FencedColumn(jobs.c.token)
+lenient = FencedColumn(jobs.c.token, row_required=False)
 first = sa.update(jobs).where(jobs.c.day == 1, jobs.c.number == 1)
 
 
@@ -100,25 +100,38 @@ def test_row_whose_token_was_checked_stays_locked_until_the_transaction_ends(pos
     engine.dispose()
 
 
-def test_missing_row_raises_stale_token_if_a_row_is_required(store: sa.Engine):
-    """It may have been deleted by a later holder."""
-    missing = sa.update(jobs).where(jobs.c.day == 2, jobs.c.number == 1).values(state="late")
-    assert execute(store, missing, 8) == 0
-    strict = FencedColumn(jobs.c.token, row_required=True)
-    for statement in (missing, sa.update(jobs).where(jobs.c.state == "running").values(state="late")):
-        with pytest.raises(StaleToken, match="deleted"):
-            execute(store, statement, 8, strict)
-    assert execute(store, first.where(jobs.c.state == "running").values(state="done"), 8, strict) == 0
+@pytest.mark.parametrize(
+    ("where", "existing"),
+    [
+        (sa.and_(jobs.c.day == 2, jobs.c.number == 1), 0),
+        (sa.and_(jobs.c.day == 1, jobs.c.number.in_([1, 2, 4])), 2),
+        (sa.and_(jobs.c.day.in_([1, 2]), jobs.c.number == 1), 1),
+        (jobs.c.state == "running", 0),
+    ],
+    ids=["its row", "one of its rows", "one of its days", "no key"],
+)
+def test_missing_row_raises_stale_token_unless_the_program_expects_that(store: sa.Engine, where: Any, existing: int):
+    """A later holder may have deleted it, and the former one would insert it again."""
+    statement, before = sa.update(jobs).where(where).values(state="late"), jobs_in(store)
+    with pytest.raises(StaleToken, match=r"deleted.*row_required=False"):
+        execute(store, statement, 8)
+    assert jobs_in(store) == before
+    assert execute(store, statement, 8, lenient) == existing
 
 
-def test_missing_row_is_logged_once_if_row_required_is_not_set(store: sa.Engine, caplog: pytest.LogCaptureFixture):
-    """The first release advised to insert the row, which can bring back what a later holder has deleted."""
-    missing = sa.update(jobs).where(jobs.c.day == 2, jobs.c.number == 1).values(state="late")
-    column_module._warned_columns.clear()
-    for each in (FencedColumn(jobs.c.token, row_required=False), *(FencedColumn(jobs.c.token) for _ in range(3))):
-        assert execute(store, missing, 8, each) == 0
-    assert [record.message.partition(":")[0] for record in caplog.records] == ["jobs.token"]
-    assert "use SqlFences" in caplog.text
+@pytest.mark.parametrize(
+    ("numbers", "changed"),
+    [
+        (jobs.c.number.in_([1, 2, 2]), 2),
+        (jobs.c.number.in_([1, None]), 1),
+        (jobs.c.number.in_([]), 0),
+        (sa.and_(jobs.c.number.in_([1, 2, 4]), jobs.c.number == 2), 1),
+        (sa.and_(jobs.c.number.in_([1, 2]), jobs.c.state == "running"), 0),
+    ],
+    ids=["repeated", "null", "none", "two conditions", "no match"],
+)
+def test_update_passes_if_each_row_that_it_names_exists(store: sa.Engine, numbers: Any, changed: int):
+    assert execute(store, sa.update(jobs).where(jobs.c.day == 1, numbers).values(state="done"), 8) == changed
 
 
 def test_sql_fences_stop_a_stale_holder_from_reinserting_a_deleted_row(store: sa.Engine):
@@ -130,7 +143,7 @@ def test_sql_fences_stop_a_stale_holder_from_reinserting_a_deleted_row(store: sa
         db.execute(sa.delete(jobs).where(*row))
 
     def bring_back(db: sa.Connection) -> None:
-        assert column.execute(db, sa.update(jobs).where(*row).values(state="late"), 8, name=NAME) == 0
+        assert lenient.execute(db, sa.update(jobs).where(*row).values(state="late"), 8, name=NAME) == 0
         fences.guard(db, 8, name=NAME)
         db.execute(sa.insert(jobs).values(day=1, number=1, state="late", token=8))
 

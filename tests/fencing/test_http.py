@@ -85,12 +85,11 @@ async def asgi_app(scope: Any, receive: Any, send: Any) -> None:
 class MiddlewareClient:
     """The WSGI or the ASGI middleware behind one interface: a request returns status and body."""
 
-    def __init__(self, kind: str, store: Any, *, required: bool = False) -> None:
+    def __init__(self, kind: str, store: Any, method: str = "POST", **options: Any) -> None:
         self._kind = kind
+        self._method = method
         self._app: Any = (
-            validator(WsgiFencing(wsgi_app, store, required=required))
-            if kind == "wsgi"
-            else AsgiFencing(asgi_app, store, required=required)
+            validator(WsgiFencing(wsgi_app, store, **options)) if kind == "wsgi" else AsgiFencing(asgi_app, store, **options)
         )
 
     def send_request(self, *values: str) -> tuple[int, bytes]:
@@ -99,7 +98,7 @@ class MiddlewareClient:
     def _call_wsgi(self, values: tuple[str, ...]) -> tuple[int, bytes]:
         from wsgiref.util import setup_testing_defaults
 
-        environ: dict[str, Any] = {"QUERY_STRING": ""}
+        environ: dict[str, Any] = {"QUERY_STRING": "", "REQUEST_METHOD": self._method}
         setup_testing_defaults(environ)
         if values:
             environ["HTTP_COORD_FENCING_TOKEN"] = ",".join(values)
@@ -116,7 +115,7 @@ class MiddlewareClient:
             sent.append(message)
 
         headers = [(b"coord-fencing-token", value.encode("latin-1")) for value in values]
-        await self._app({"type": "http", "headers": headers}, None, send)
+        await self._app({"type": "http", "method": self._method, "headers": headers}, None, send)
         return sent[0]["status"], sent[1]["body"]
 
 
@@ -153,10 +152,19 @@ def test_a_stale_request_does_not_reach_the_application(kind: str, store: Any):
     assert (caught.value.name, caught.value.token, caught.value.newest) == (NAME, 8, 9)
 
 
-def test_a_request_without_a_token_passes_unless_one_is_required(kind: str):
-    assert MiddlewareClient(kind, MemoryFences()).send_request() == (200, b"None")
-    status, body = MiddlewareClient(kind, MemoryFences(), required=True).send_request()
+@pytest.mark.filterwarnings("ignore:Unknown REQUEST_METHOD")
+@pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "MOVE"])
+def test_a_write_without_a_token_is_refused_unless_the_service_allows_it(kind: str, method: str):
+    status, body = MiddlewareClient(kind, MemoryFences(), method).send_request()
     assert (status, json.loads(body)["error"]) == (428, "FencingRequired")
+    assert MiddlewareClient(kind, MemoryFences(), method, required=False).send_request() == (200, b"None")
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
+def test_a_read_without_a_token_passes_unless_one_is_required(kind: str, method: str):
+    """Health checks and browsers hold no lock."""
+    assert MiddlewareClient(kind, MemoryFences(), method).send_request() == (200, b"None")
+    assert MiddlewareClient(kind, MemoryFences(), method, required=True).send_request()[0] == 428
 
 
 @pytest.mark.parametrize("values", [("token=7",), (header_value(7), header_value(9))], ids=["malformed", "two of them"])

@@ -186,12 +186,10 @@ def test_token_clamped_by_mariadb_is_harmless_once_the_column_is_enlarged(engine
 
 @pytest.mark.more
 @pytest.mark.parametrize("engine", ["mariadb"], indirect=True)
-def test_non_transactional_mariadb_table_causes_a_warning_or_an_error(engine: sa.Engine, caplog: pytest.LogCaptureFixture):
-    """An UPDATE of one row compares and writes in one step all the same. `SqlFences` needs the lock of its row."""
+def test_non_transactional_mariadb_table_is_refused(engine: sa.Engine):
+    """A stale holder's writes could not be rolled back."""
     guards = Guards(engine, "BIGINT", "ENGINE = MyISAM")
-    guards.write_column(9)
-    with pytest.raises(StaleToken):
-        guards.write_column(8)
-    assert ["InnoDB" in message for message in caplog.messages] == [True]
+    with pytest.raises(InvalidRequest, match="InnoDB"):
+        guards.write_column(9)
     with pytest.raises(InvalidRequest, match="InnoDB"):
         guards.write_fences(9)
