@@ -6,7 +6,7 @@ The tests of each part take their rows from here.
 
 from typing import NamedTuple
 
-#: `coord locks break --wait`, `coord elections transfer`, and `coord sessions kill` without `--force`.
+#: `coord locks break`, `coord elections transfer`, and `coord sessions kill` without `--force`.
 BREAK, TRANSFER, KILL = "break", "transfer", "kill"
 
 #: The ways to take away each kind of resource.
@@ -41,5 +41,5 @@ def rows(part: str) -> list[Row]:
 def take_away(operator, way: str, path: str, token: int, session: int):
     """Let a client take something away, and wait until that is complete.  With an async client, await the result."""
     if way == BREAK:
-        return operator.lock(path).break_(token, "it hangs", wait=True)
+        return operator.lock(path).break_(token, "it hangs")
     return operator.election(path).transfer(epoch=token) if way == TRANSFER else operator.end_session(session)

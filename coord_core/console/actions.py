@@ -106,20 +106,24 @@ async def break_lock(visit: Visit) -> Proposal:
     else:
         question = f"Break the lock {name}?"
         first = (
-            f"{who} loses the lock, and learns of it with its next keep-alive. Until then, two programs may work at the same time. "
-            "So wait for it, unless it has ended, or your databases check the fencing token."
+            f"{who} loses the lock, and learns of it with its next keep-alive. The lock is free when it has stopped, or when its "
+            "lease has ended."
         )
 
     async def act(choices: Mapping[str, str], reason: str) -> str:
         lock = AsyncDistributedLock(core_of(visit.client), name, await visitor_as_owner(visit))
-        await lock.break_(token, reason, wait=choices.get("when") == "wait")
+        force = choices.get("when") == "force"
+        await lock.break_(token, reason, force=force)
         if state.holder is None:
             return f"The lock {name} was opened."
+        if force:
+            return f"The lock {name} was taken from {who}, which may work until it learns of that."
         return f"The lock {name} was taken from {who}."
 
     command = f"coord locks break {shlex.quote(name)} --token {token} --reason REASON"
     button = "Break the lock" if state.holder else "Open the lock"
-    when = Choice("when", "When", {"": "At once", "wait": "When its holder has stopped, or its lease has ended"}, is_optional=True)
+    times = {"": "When its holder has stopped, or its lease has ended", "force": "At once: its holder does not run any more"}
+    when = Choice("when", "When", times, is_optional=True)
     return Proposal(
         question, (first, following), button, command, back, act, "LockBreak", _target_path(visit), (when,) if state.holder else ()
     )

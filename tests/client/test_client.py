@@ -65,7 +65,7 @@ async def test_release_without_waiting_returns_at_once_and_logs_errors(
     lock, permits = client.lock("/a"), client.semaphore("/s", 1)
     await shell.go(permits.acquire)
     grant = await shell.go(lock.acquire)
-    await shell.go(lock.break_, grant.token, "a test")
+    await shell.go(lock.break_, grant.token, "a test", force=True)
     await shell.go(partial(lock.release, wait=False))
     await until_async(lambda: "/a was lost before it was released" in caplog.text)
     fake.holds = True

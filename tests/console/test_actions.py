@@ -22,7 +22,8 @@ async def browser(nodes: Nodes, open_console) -> Browser:
 async def test_lock_is_broken_with_a_reason(browser: Browser, nodes: Nodes):
     async with coord_core.connect_async(nodes.url(), label="backup") as client:
         await client.topic("/audit").create()
-        grant = await client.lock("/jobs/nightly").acquire()
+        lock = client.lock("/jobs/nightly")
+        grant = await lock.acquire()
         url = f"/locks/break?name=/jobs/nightly&token={grant.token}"
         asked = await browser.get(url)
         assert "backup" in asked.text
@@ -30,7 +31,11 @@ async def test_lock_is_broken_with_a_reason(browser: Browser, nodes: Nodes):
         assert f"coord locks break /jobs/nightly --token {grant.token}" in asked.text
         assert "Give a reason" in (await browser.post(url, {"reason": " "})).text
         assert await client.lock("/jobs/nightly").holder() is not None
-        done = await browser.post(url, {"reason": "h1 burns"})
+        breaking = asyncio.create_task(browser.post(url, {"reason": "h1 burns"}))
+        while (await client._core.lock_state("/jobs/nightly", 0)).breaking is None:
+            assert not breaking.done()
+        await lock.release()
+        done = await breaking
         assert (done.status, done.headers["location"]) == (303, "/locks/show?name=%2Fjobs%2Fnightly")
         assert await client.lock("/jobs/nightly").holder() is None
         records = [json.loads(message.payload) for message in await client.topic("/audit").read()]
@@ -132,7 +137,7 @@ async def test_action_needs_an_audit_record_unless_the_visitor_waives_it(
         assert "Nothing was done, because the audit record could not be written to /audit" in refused.text
         assert 'name="unrecorded" value="yes">' in refused.html
         assert await client.lock("/a").holder() is not None
-        assert (await browser.post(url, {"reason": "it still hangs", "unrecorded": "yes"})).status == 303
+        assert (await browser.post(url, {"reason": "it still hangs", "when": "force", "unrecorded": "yes"})).status == 303
         assert await client.lock("/a").holder() is None
         assert "it still hangs" in caplog.text
         answers.set()
@@ -161,7 +166,8 @@ async def test_operator_can_remove_a_node(nodes: Nodes, open_console):
 async def test_next_page_says_once_what_was_done_and_only_to_that_visitor(browser: Browser, nodes: Nodes):
     async with coord_core.connect_async(nodes.url()) as client:
         grant = await client.lock("/<b>").acquire()
-        following = (await browser.post(f"/locks/break?name=/<b>&token={grant.token}", {"reason": "test"})).headers["location"]
+        form = {"reason": "test", "when": "force"}
+        following = (await browser.post(f"/locks/break?name=/<b>&token={grant.token}", form)).headers["location"]
         done = "The lock /<b> was taken from"
         assert done not in (await Browser(browser.app).get(following)).text
         assert done not in (await browser.get(following, x_refresh="1")).text, "another tab"

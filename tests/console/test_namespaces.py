@@ -204,7 +204,7 @@ async def test_audit_record_is_written_to_a_topic_that_the_token_may_write(start
     grant = await root.lock("/shop/job").acquire()
     browser, url = await visitor(token, audit_topic="/.coord/audit"), f"/locks/break?name=/shop/job&token={grant.token}"
     assert f"The audit topic {topic} records it" in (await browser.get(url)).text
-    await browser.post(url, {"reason": "it hangs"})
+    await browser.post(url, {"reason": "it hangs", "when": "force"})
     assert [json.loads(each.payload)["reason"] for each in await root.topic(topic).read()] == ["it hangs"]
     assert "it hangs" in (await (await visitor("root", audit_topic="/.coord/audit")).get("/events")).text
 
@@ -219,7 +219,7 @@ async def test_page_of_a_broken_lock_shows_the_operator_who_broke_it(start, conn
     await closed.release(quarantine=600)
     await holder.abandon()
     browser = await visitor("anna", "/shop")
-    for name, when in (("broken", ""), ("asked", "wait"), ("closed", "")):
+    for name, when in (("broken", "force"), ("asked", ""), ("closed", "")):
         await browser.post(f"/locks/break?name=/{name}&token={tokens[name]}", {"reason": "it hangs", "when": when})
         while (state := await root._core.lock_state(f"/{name}", 0)).closed or (state.holder and not state.breaking):
             pass

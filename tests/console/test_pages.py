@@ -72,7 +72,7 @@ async def test_lock_page_shows_the_previous_holder(browser: Browser, client: Asy
     assert re.search(f"Previous holder Whobackup .* Fencing token{grant.token} .*It released the lock", page.text)
     assert "coord locks why /jobs/free" in page.text
     grant = await client.lock("/jobs/broken").acquire()
-    await client.lock("/jobs/broken").break_(grant.token, "it hangs")
+    await client.lock("/jobs/broken").break_(grant.token, "it hangs", force=True)
     async with client.lock("/jobs/broken", label="report"):
         page = await browser.get("/locks/show?name=/jobs/broken")
     assert re.search("report has had it .* Previous holder Whobackup .*An operator broke the lock .*it hangs", page.text)

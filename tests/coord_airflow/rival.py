@@ -27,7 +27,7 @@ class Rival:
     def take_away(self, way: str) -> None:
         """Start the operator's command, and return when the cluster reports it."""
         commands = {
-            BREAK: lambda: self._handle.break_(self.holder.token, "it hangs", wait=True),
+            BREAK: lambda: self._handle.break_(self.holder.token, "it hangs"),
             TRANSFER: lambda: self._handle.transfer(),
             KILL: lambda: self._client.end_session(self.holder.session),
         }

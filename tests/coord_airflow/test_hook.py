@@ -44,7 +44,7 @@ def test_task_that_waits_logs_the_holder(
 
 def test_with_block_raises_lock_lost_at_its_end_if_the_lock_was_broken(client: coord_core.Client):
     with pytest.raises(coord_core.LockLost), CoordHook().lock("/orders") as held:
-        client.lock("/orders").break_(held.token, "a test")
+        client.lock("/orders").break_(held.token, "a test", force=True)
 
 
 def test_killed_earlier_try_does_not_cause_a_skip_if_on_busy_is_set_to_skip(

@@ -24,7 +24,7 @@ def take_away(shop, way, path, token, session):
     if way == KILL:
         shop.client.end_session(session)
     elif way == BREAK:
-        shop.client.lock(path).break_(token, "it hangs", wait=True)
+        shop.client.lock(path).break_(token, "it hangs")
     else:
         shop.client.election(path).transfer(epoch=token)
 

@@ -158,12 +158,14 @@ def test_ids_can_be_arbitrary_bytes(start: Start):
 def test_lock_has_a_fencing_token_that_rises(start: Start, group: bytes):
     lock, other = start().get_lock(group), start(b"other").get_lock(group)
     assert lock.token is None
-    with lock:
+    with ThreadPoolExecutor() as pool, lock:
         first = lock.token
         assert lock.acquired
         assert lock.is_still_owner()
-        assert other.break_()
-        assert not lock.is_still_owner()
+        breaking = pool.submit(other.break_)
+        until(lambda: not lock.is_still_owner())
+        assert not other.acquire(blocking=False), "the break waits for the holder"
+    assert breaking.result()
     with other:
         assert other.token > first
     assert not other.break_()

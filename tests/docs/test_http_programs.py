@@ -233,7 +233,7 @@ def broken_lock_stops_the_work_before_the_release(run: Run):
     run.behind_proxy(PUT=renew, DELETE=release)
     run.start(ttl=SHORT_TTL_S)
     run.assert_works()
-    run.client.lock(run.name).break_(run.holder(), "a test", wait=True)
+    run.client.lock(run.name).break_(run.holder(), "a test")
     run.assert_fails("the lock is lost")
     assert statuses.count(410) == 1
     assert steps_at_release == [run.steps()]

@@ -25,7 +25,7 @@ async def break_lock(nodes):
     async with coord_core.AsyncClient(nodes.url()) as client:
         lock = client.lock("/l")
         grant = await lock.acquire()
-        await lock.break_(grant.token, "it hangs")
+        await lock.break_(grant.token, "it hangs", force=True)
 
 
 @pytest.mark.parametrize("storage", ["disk", "database", "database, cold start"])

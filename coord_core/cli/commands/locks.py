@@ -1,5 +1,6 @@
 """`coord locks`: shows who holds locks and who waits for them, and breaks a lock."""
 
+import contextlib
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -13,7 +14,7 @@ from coord_core.cli.lists import RowPrinter, command_to_continue, limit_option, 
 from coord_core.cli.names import LOCK
 from coord_core.cli.output import write_json, write_line
 from coord_core.cli.settings import Settings, output_option, pass_settings
-from coord_core.errors import NotHolder, RequestError
+from coord_core.errors import NotHolder, RequestError, RetryableError
 from coord_core.health.explain import explain, explain_last_holder, explain_pause, is_free, kind_of, owner_in_sentence, owner_text
 from coord_core.text import command_line
 
@@ -182,30 +183,28 @@ def forget(settings: Settings, name: str) -> None:
     "--token", type=click.IntRange(1), required=True, help="Fencing token of the present holder: a number, from `coord locks show`."
 )
 @click.option("--reason", required=True, help="Reason, for the former holder and for the leader's log.")
-@click.option("--wait", is_flag=True, help="Free the lock only when its holder has stopped, or when the holder's lease has ended.")
+@click.option("--force", is_flag=True, help="Free the lock at once.  The next holder may start while this one still works.")
+@click.option("--wait", is_flag=True, help="Wait for the holder.  This is the default.")
 @output_option
 @pass_settings
-def break_lock(settings: Settings, name: str, token: int, reason: str, wait: bool) -> None:
+def break_lock(settings: Settings, name: str, token: int, reason: str, force: bool, wait: bool) -> None:
     """Take the lock NAME away from its holder.
 
-    The holder learns of it with its next keep-alive.  Without --wait, the first waiter gets the lock at once: make sure that the
-    holder has ended, or that the systems it writes to check the fencing token.  A lock that is closed is opened.
+    The holder learns of it with its next keep-alive.  The first waiter gets the lock when the holder has stopped, or when its lease
+    has ended.  If you know that it does not run any more, use --force.  A lock that is closed is opened at once.
 
     Exit codes: 5 nobody holds the lock; 6 it is held under another fencing token, so look again.
     """
+    if force and wait:
+        raise click.UsageError("use either --wait or --force, not both")
     client = client_of(settings)
-    waits = (
-        f"coord: waiting until the holder of {name} has stopped, or its lease has ended: see `coord locks why`.  Ctrl-C does not "
-        "undo the break.  If you know that nothing works any more, break it without --wait"
-    )
-    breaking = _break_lock(client, name, token, reason, wait=wait)
-    broken: LockBroken = run(client, announced(settings, waits, breaking) if wait else breaking)
+    broken, outcome = run(client, _break_lock(settings, client, name, token, reason, force=force))
     if settings.output in ("json", "jsonl"):
         write_json(
             {"name": name, "token": token, "holder": owner_text(broken.holder), "by": owner_text(broken.by), "reason": reason}
         )
     else:
-        settings.note(f"took {name} from {owner_in_sentence(broken.holder, f'token {token}')}")
+        settings.note(outcome)
 
 
 # --- requests to the cluster ------------------------------------------------------------------------------------------------------
@@ -240,20 +239,45 @@ async def _last_success(client: AsyncClient, path: str) -> str | None:
     return None if mark is None else mark.value.decode(errors="replace")
 
 
-async def _break_lock(client: AsyncClient, path: str, token: int, reason: str, *, wait: bool) -> LockBroken:
+async def _break_lock(
+    settings: Settings, client: AsyncClient, path: str, token: int, reason: str, *, force: bool
+) -> tuple[LockBroken, str]:
+    """Return the break, and a line that says what it has done."""
     lock = client.lock(path)
+    was_closed = await lock.closure() is not None
+    breaking = lock.break_(token, reason, force=force)
+    if not force and not was_closed:
+        waits = (
+            f"coord: waiting until the holder of {path} has stopped, or its lease has ended: see `coord locks why`.  Ctrl-C does "
+            "not undo the break.  If you know that nothing works any more, use --force"
+        )
+        breaking = announced(settings, waits, breaking)
     try:
-        return await lock.break_(token, reason, wait=wait)
+        broken = await breaking
     except NotHolder:
-        state = await client._core.lock_state(path, 0)
-        last = state.holder or state.closed
-        if last is None:
-            raise CommandFailed(Exit.NOT_FOUND, f"{path} is free: nobody holds it.  {_namespace_hint(client, path)}") from None
-        how = "held" if state.holder is not None else "closed"
-        holder = owner_in_sentence(last.owner)
-        show = command_line("coord locks show", path)
-        message = f"{path} is {how} under token {last.token} by now ({holder}), not {token}: check `{show}`"
-        raise CommandFailed(Exit.CONFLICT, message) from None
+        raise await _wrong_token_failure(client, path, token) from None
+    holder = owner_in_sentence(broken.holder, f"token {token}")
+    if was_closed:
+        return broken, f"opened {path}, which was closed after {holder}"
+    if force:
+        return broken, f"took {path} from {holder}, which may work until it learns of that"
+    with contextlib.suppress(RetryableError):  # the break is complete in any case
+        closure = await lock.closure()
+        if closure is not None and closure.token == token:
+            left = show_duration(closure.left_ms / 1000)
+            return broken, f"took {path} from {holder}; it stays closed ({closure.reason}) for another {left}"
+    return broken, f"took {path} from {holder}"
+
+
+async def _wrong_token_failure(client: AsyncClient, path: str, token: int) -> CommandFailed:
+    state = await client._core.lock_state(path, 0)
+    last = state.holder or state.closed
+    if last is None:
+        return CommandFailed(Exit.NOT_FOUND, f"{path} is free: nobody holds it.  {_namespace_hint(client, path)}")
+    how = "held" if state.holder is not None else "closed"
+    holder = owner_in_sentence(last.owner)
+    show = command_line("coord locks show", path)
+    return CommandFailed(Exit.CONFLICT, f"{path} is {how} under token {last.token} by now ({holder}), not {token}: check `{show}`")
 
 
 def _parse_cursor(text: str, namespace: str, *, contended: bool) -> ListCursor:

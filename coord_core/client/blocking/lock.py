@@ -170,31 +170,31 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
 
     unlock = release
 
-    def break_(self, token: IntLike, reason: str, *, wait: bool = False) -> LockBroken:
+    def break_(self, token: IntLike, reason: str, *, force: bool = False, wait: bool = True) -> LockBroken:
         """Take the lock away from its holder, for operators.
 
         The holder learns of it with its next keep-alive: `is_held_locally` is False from then
-        on. Without `wait`, the next waiter gets the lock at once, so both may work for some
-        time. Only the fencing token keeps late writes out, in stores that check tokens. A lock
-        that is closed (`closure`) is opened; pass the token of its last holder.
+        on. The next waiter gets the lock when the holder has released it, or when the holder's
+        present lease has ended. The call returns then. A lock that is closed (`closure`) is
+        opened at once; pass the token of its last holder.
 
         Args:
             token: The token under which the lock is held, from `holder()`.
             reason: Why; written to the leader's log and shown to the former holder.
-            wait: The next waiter gets the lock only when the holder has released it, or when
-                the holder's present lease has ended. Returns then.
+            force: Give the lock to the next waiter at once, so both may work for some time.
+                Use it if the holder is dead, or if its stores check the fencing token.
+            wait: False means the same as `force=True`.
 
         Returns:
             Who held the lock.
 
         Raises:
             NotHolder: The lock is not held under this token now. Look up the holder again.
-            InvalidRequest, LimitExceeded: The reason is empty or too long, or `wait` was given for
-                a closed lock.
+            InvalidRequest, LimitExceeded: The reason is empty or too long.
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time. The client keeps sending it.
         """
-        return self._client.run(lambda: self._inner.break_(token, reason, wait=wait))
+        return self._client.run(lambda: self._inner.break_(token, reason, force=force, wait=wait))
 
     def is_held(self, token: IntLike) -> bool:
         """Return whether anyone holds the lock under `token`, as the cluster knows it now.

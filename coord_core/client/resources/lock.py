@@ -338,41 +338,53 @@ class AsyncDistributedLock(AsyncLockHandle):
 
     unlock = release
 
-    async def break_(self, token: IntLike, reason: str, *, wait: bool = False) -> LockBroken:
+    async def break_(self, token: IntLike, reason: str, *, force: bool = False, wait: bool = True) -> LockBroken:
         """Take the lock away from its holder, for operators.
 
         The holder learns of it with its next keep-alive: `is_held_locally` is False from then
-        on. Without `wait`, the next waiter gets the lock at once, so both may work for some
-        time. Only the fencing token keeps late writes out, in stores that check tokens. A lock
-        that is closed (`closure`) is opened; pass the token of its last holder.
+        on. The next waiter gets the lock when the holder has released it, or when the holder's
+        present lease has ended. The call returns then. A lock that is closed (`closure`) is
+        opened at once; pass the token of its last holder.
 
         Args:
             token: The token under which the lock is held, from `holder()`.
             reason: Why; written to the leader's log and shown to the former holder.
-            wait: The next waiter gets the lock only when the holder has released it, or when
-                the holder's present lease has ended. Returns then.
+            force: Give the lock to the next waiter at once, so both may work for some time.
+                Use it if the holder is dead, or if its stores check the fencing token.
+            wait: False means the same as `force=True`.
 
         Returns:
             Who held the lock.
 
         Raises:
             NotHolder: The lock is not held under this token now. Look up the holder again.
-            InvalidRequest, LimitExceeded: The reason is empty or too long, or `wait` was given for
-                a closed lock.
+            InvalidRequest, LimitExceeded: The reason is empty or too long.
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time. The client keeps sending it.
         """
         number = FencingToken(check_int("token", token))
+        waits = check_bool("wait", wait)
+        if check_bool("force", force):
+            waits = False
         self._follow_successor()
-        operation = LockBreak(self._full_path, number, text("reason", reason), self._owner, check_bool("wait", wait))
+        operation = LockBreak(self._full_path, number, text("reason", reason), self._owner, waits)
+        try:
+            return await self._break(operation)
+        except InvalidRequest as error:
+            if error.details.get("field") != "wait":
+                raise
+        # The lock is closed, so it has no holder to wait for.  Nobody holds it under this token again.
+        return await self._break(msgspec.structs.replace(operation, waits=False))
+
+    async def _break(self, operation: LockBreak) -> LockBroken:
         try:
             broken: LockBroken = await self._client.driver().call(operation)[1]
         except NotHolder as error:  # the cluster's error message is worded for a lock holder, not for an operator, so replace it
-            message = f"{self.path} is not held under token {number} now; holder() returns the present token"
+            message = f"{self.path} is not held under token {operation.token} now; holder() returns the present token"
             raise NotHolder(message, **error.details) from None
         while operation.waits:
             try:
-                if not await self.is_held(number):
+                if not await self.is_held(operation.token):
                     break
             except RetryableError as error:
                 raise OutcomeUnknown(f"the holder of {self.path} was asked to stop, but: {error.message}") from error

@@ -140,7 +140,7 @@ class CoordLock(locking.Lock):
     def break_(self) -> bool:
         """Take the lock from its current holder; the next waiter gets it. Return False if the lock is free.
 
-        Raises `ToozError` while the lock is shared.
+        Waits until the holder has released the lock, or its lease has ended. Raises `ToozError` while the lock is shared.
         """
         with translating_errors():
             lock = self._client.lock(self._path)

@@ -194,7 +194,7 @@ async def test_agent_keeps_its_name_while_its_resignation_is_unconfirmed(fake, a
 async def test_agent_whose_name_was_broken_survives_its_release(fake, agents, client):
     agent = agents[0]
     await start_in_order(agent)
-    await client.lock(f"{ELECTION}/eu").break_(fake.name().holder.token, "a test")
+    await client.lock(f"{ELECTION}/eu").break_(fake.name().holder.token, "a test", force=True)
     agent.is_healthy = False
     await until_async(lambda: not agent.is_candidate(), "the agent has resigned")
     fake.violations.clear()  # the operator has caused these

@@ -61,7 +61,7 @@ def test_url_has_the_namespace_of_the_option() -> None:
 @pytest.mark.more
 def test_audit_log_is_published(start_dev: StartDev) -> None:
     with coord_core.connect(start_dev("--nodes", "1").url) as client:
-        client.lock("/a").break_(client.lock("/a").acquire().token, "it hangs")
+        client.lock("/a").break_(client.lock("/a").acquire().token, "it hangs", force=True)
         until(lambda: client.topic("/audit").info(), what="the audit topic")
         assert [json.loads(each.payload)["reason"] for each in client.topic("/audit").read()] == ["it hangs"]
 

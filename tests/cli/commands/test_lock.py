@@ -312,14 +312,25 @@ def test_access_token_in_the_url_option_is_not_passed_to_the_child_command(clust
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("waits", [False, True], ids=["at once", "--wait"])
+@pytest.mark.parametrize("waits", [False, True], ids=["--force", "default"])
 def test_command_whose_lock_is_broken_is_stopped(cluster: Dev, tmp_path: Path, waits: bool) -> None:
     """The command gets SIGTERM first, and has time to clean up."""
     name, ended = f"/broken/under/{waits}", tmp_path / "ended"
     script = f"trap 'sleep 0.3; touch {ended}; exit' TERM; echo $COORD_FENCING_TOKEN; while :; do sleep 0.1; done"
     with locking(cluster, name, "sh", "-c", script, ttl="30s", more=("--kill-after", "12s")) as process:
         (token,) = first_words(process)
-        words = ("--url", cluster.url, "locks", "break", name, "--token", token, "--reason", "it hangs", *(["--wait"] * waits))
+        words = (
+            "--url",
+            cluster.url,
+            "locks",
+            "break",
+            name,
+            "--token",
+            token,
+            "--reason",
+            "it hangs",
+            *([] if waits else ["--force"]),
+        )
         assert coord(*words).returncode == 0
         assert ended.exists() or not waits
         assert process.wait() == Exit.LEASE_LOST

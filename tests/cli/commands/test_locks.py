@@ -221,7 +221,7 @@ def test_locks_why_reports_the_last_holder_of_a_free_lock(cluster: Dev, client: 
 
 def test_locks_why_reports_who_broke_a_lock(cluster: Dev, client: coord_core.Client) -> None:
     lock = client.lock("/was-broken", label="on call")
-    lock.break_(lock.acquire().token, "it hangs")
+    lock.break_(lock.acquire().token, "it hangs", force=True)
     assert coord("--url", cluster.url, "locks", "why", "/was-broken").stdout.endswith('and gave the reason "it hangs".\n')
     last = ask(cluster, "locks", "why", "/was-broken")["last"]
     assert (last["how"], last["broken_by"].endswith(" on call"), last["reason"]) == ("broken", True, "it hangs")
@@ -267,13 +267,26 @@ def test_break_requires_the_current_fencing_token(cluster: Dev, client: coord_co
     words = ("--url", cluster.url, "locks", "break", "/broken", "--reason", "it hangs", "--token")
     other = coord(*words, str(grant.token + 1))
     assert (other.returncode, f"held under token {grant.token} by now" in other.stderr) == (Exit.CONFLICT, True)
-    done = coord(*words, str(grant.token))
+    assert coord(*words, str(grant.token), "--force", "--wait").returncode == Exit.USAGE
+    done = coord(*words, str(grant.token), "--force")
     assert (done.returncode, done.stderr.startswith("took /broken from ")) == (0, True)
     assert coord(*words, str(grant.token)).returncode == Exit.NOT_FOUND
     assert coord("--url", cluster.url, "locks", "break", "/broken", "--token", "1").returncode == Exit.USAGE
     assert coord(*words[:5], "--reason", "", "--token", "1").returncode == Exit.USAGE
     with pytest.raises(coord_core.LockLost):
         lock.release()
+
+
+def test_break_says_that_a_lock_stays_closed_and_opens_it_the_second_time(cluster: Dev, client: coord_core.Client) -> None:
+    lock = client.lock("/closing")
+    words = ("--url", cluster.url, "locks", "break", "/closing", "--reason", "it hangs", "--token", str(lock.acquire().token))
+    with ThreadPoolExecutor() as pool:
+        breaking = pool.submit(coord, *words)
+        until(lambda: "has asked the holder to stop" in coord("--url", cluster.url, "locks", "why", "/closing").stdout)
+        lock.release(quarantine=600)
+    assert "it stays closed (quarantine) for another" in breaking.result().stderr
+    assert coord(*words).stderr.startswith("opened /closing, which was closed after ")
+    assert lock.closure() is None
 
 
 def test_sessions_are_listed_and_ended(cluster: Dev, client: coord_core.Client) -> None:

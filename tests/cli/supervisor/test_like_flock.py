@@ -314,7 +314,7 @@ def test_process_started_with_the_timeout_program_does_not_outlive_the_lock(shel
     with coord_core.connect(shell.url) as client, shell.started(*words) as process:
         pid, lock = int(process.stdout.readline()), client.lock("/job")
         if way == "lock broken":
-            lock.break_(lock.holder().token, "a test", wait=True)
+            lock.break_(lock.holder().token, "a test")
         elif way != "script ends":
             process.send_signal(signal.SIGTERM if way == "terminated" else signal.SIGKILL)
         with lock.acquire(TIMEOUT_S):

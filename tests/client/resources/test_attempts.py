@@ -245,7 +245,7 @@ async def test_cancelled_periodic_work_is_not_recorded_as_done(shell: Shell, nod
 def test_periodic_work_whose_lock_is_lost_is_not_recorded_as_done(coord: CoordNode) -> None:
     once = coord.client.lock("/a").once_per(HOUR)
     with pytest.raises(LockLost), once as grant:
-        coord.connect().lock("/a").break_(grant.token, "stuck")
+        coord.connect().lock("/a").break_(grant.token, "stuck", force=True)
     assert once(lambda: "ran")() == "ran"
 
 

@@ -69,7 +69,7 @@ async def test_final_end_shortens_the_leases_of_the_others_and_stops_them(shell,
 async def test_extension_names_the_operator_who_has_broken_the_lock(shell, client, grant):
     lease = client.detached_lease("/l", grant.token, grant.session_id)
     await shell.go(lease.extend, HOUR_S)
-    await shell.go(client.lock("/l").break_, grant.token, "it hangs")
+    await shell.go(client.lock("/l").break_, grant.token, "it hangs", force=True)
     with pytest.raises(LockLost, match="it hangs"):
         await shell.go(lease.extend, HOUR_S)
     assert lease.remaining() == 0

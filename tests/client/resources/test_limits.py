@@ -33,7 +33,7 @@ async def test_an_operator_takes_a_lock_from_its_holder(shell: Shell, addresses:
     grant = await shell.go(holder.acquire)
     call = shell.start(next_one.acquire)
     await waiting(shell, operator, 1)
-    broken = await shell.go(operator.break_, grant.token, "the node is gone")
+    broken = await shell.go(operator.break_, grant.token, "the node is gone", force=True)
     assert broken.holder.label == "hangs"
     assert (await call).token > grant.token
     assert not await shell.go(operator.is_held, grant.token)
@@ -51,9 +51,9 @@ async def test_lock_that_has_changed_hands_is_not_broken(shell: Shell, addresses
     await shell.go(lock.release)
     await shell.go(lock.acquire)
     with pytest.raises(NotHolder):
-        await shell.go(operator.break_, old.token, "too late")
+        await shell.go(operator.break_, old.token, "too late", force=True)
     with pytest.raises(InvalidRequest):
-        await shell.go(operator.break_, lock.token, "")
+        await shell.go(operator.break_, lock.token, "", force=True)
     await shell.go(lock.check)
 
 
@@ -303,7 +303,7 @@ async def test_former_holder_learns_which_operator_broke_its_lock(
     client = shell.connect(addresses)
     lock, operator = client.lock("/broken"), client.lock("/broken", label="on call")
     grant = await shell.go(lock.acquire)
-    await shell.go(operator.break_, grant.token, "it hangs")
+    await shell.go(operator.break_, grant.token, "it hangs", force=True)
     if is_taken:
         await shell.go(operator.acquire)
     with pytest.raises(LockLost, match=r"on call.*: it hangs") as lost:

@@ -138,7 +138,7 @@ async def test_break_with_an_old_fencing_token_explains_how_to_get_the_current_o
     with pytest.raises(
         NotHolder, match=rf"^/a is not held under token {grant.token - 1} now; holder\(\) returns the present token$"
     ):
-        await shell.go(lock.break_, grant.token - 1, "it hangs")
+        await shell.go(lock.break_, grant.token - 1, "it hangs", force=True)
     await shell.close_all()
 
 

@@ -97,7 +97,7 @@ async def test_holder_learns_from_its_next_keep_alive_that_its_lock_was_broken(s
     client.session.on_lock_broken(heard.append)
     lock = client.lock("/l")
     grant, other = await shell.go(lock.acquire), await shell.go(client.lock("/other").acquire)
-    broken = await shell.go(shell.connect(node).lock("/l").break_, grant.token, "it hangs")
+    broken = await shell.go(shell.connect(node).lock("/l").break_, grant.token, "it hangs", force=True)
     await until_async(lambda: heard == [broken])
     assert (grant.is_held_locally(), grant.broken(), other.is_held_locally(), other.broken()) == (False, broken, True, None)
     assert "it hangs" in caplog.text
@@ -110,13 +110,13 @@ async def test_holder_learns_from_its_next_keep_alive_that_its_lock_was_broken(s
 @pytest.mark.usefixtures("frequent_keep_alives")
 @each_process
 @pytest.mark.parametrize("releases", [True, tiers.slow(False)])
-async def test_breaking_a_lock_with_wait_true_waits_for_the_holder(shell, node, is_attached, releases):
+async def test_breaking_a_lock_waits_for_the_holder(shell, node, is_attached, releases):
     """A holder that never releases the lock keeps its session."""
     client, operator = await holder_of(shell, node, is_attached, LONG if releases else SHORT), shell.connect(node)
     lock = client.lock("/l")
     grant, other = await shell.go(lock.acquire), await shell.go(client.lock("/other").acquire)
     waiting = shell.start(shell.connect(node).lock("/l").acquire)
-    breaking = shell.start(operator.lock("/l").break_, grant.token, "it hangs", wait=True)
+    breaking = shell.start(operator.lock("/l").break_, grant.token, "it hangs")
     await until_async(lambda: waiting.done() or not grant.is_held_locally())
     assert not grant.is_held_locally()
     if releases:
@@ -127,13 +127,21 @@ async def test_breaking_a_lock_with_wait_true_waits_for_the_holder(shell, node, 
     await shell.go(other.check)
 
 
+async def test_break_opens_a_closed_lock_at_once(shell, node):
+    lock = shell.connect(node).lock("/l")
+    grant = await shell.go(lock.acquire)
+    await shell.go(lock.release, quarantine=600)
+    assert (await shell.go(lock.break_, grant.token, "send it now")).token == grant.token
+    assert await shell.go(lock.acquire, 0)
+
+
 @pytest.mark.slow
 async def test_breaking_the_only_lock_of_a_child_process_does_not_end_the_shared_session(shell, node):
     """Otherwise the session's owner gets no lease, and loses everything."""
     child, operator = await holder_of(shell, node, is_attached=True, rest=SHORT), shell.connect(node)
     session_owner = shell.clients[0].session
     grant = await shell.go(child.lock("/l").acquire)
-    await shell.go(operator.lock("/l").break_, grant.token, "it hangs", wait=True)
+    await shell.go(operator.lock("/l").break_, grant.token, "it hangs")
     assert (session_owner.loss, session_owner.session_id) == (None, grant.session_id)
 
 
@@ -141,7 +149,7 @@ async def test_breaking_the_only_lock_of_a_child_process_does_not_end_the_shared
 async def test_grant_check_raises_as_soon_as_an_operator_starts_to_break_the_lock(shell, node):
     lock, operator = shell.connect(node, LONG).lock("/l"), shell.connect(node)
     grant = await shell.go(lock.acquire)
-    breaking = shell.start(operator.lock("/l").break_, grant.token, "it hangs", wait=True)
+    breaking = shell.start(operator.lock("/l").break_, grant.token, "it hangs")
     while (await shell.go(operator._core.lock_state, "/l", 0)).breaking is None:
         assert not breaking.done()
     with pytest.raises(LockLost, match="it hangs"):

@@ -132,7 +132,7 @@ def test_late_renewal_is_refused(consoles: Consoles, name: str, kind: str):
 
 def test_renewal_is_refused_if_an_operator_has_broken_the_lock(consoles: Consoles, name: str, client: coord_core.Client):
     held = consoles[0].call_api("POST", f"locks/{name}")
-    client.lock(f"/{name}").break_(held["token"], "a test")
+    client.lock(f"/{name}").break_(held["token"], "a test", force=True)
     assert consoles[1].call_api("PUT", f"locks/{name}", lease=held["lease"]).status == 410
 
 
@@ -161,10 +161,10 @@ def test_repeated_request_gets_the_same_lease(consoles: Consoles, name: str, kin
 def test_repeated_request_gets_no_lock_that_an_operator_has_broken(consoles: Consoles, name: str, client: coord_core.Client):
     lock, key = client.lock(f"/{name}"), {"Idempotency-Key": name}
     held = consoles[0].call_api("POST", f"locks/{name}", headers=key)
-    lock.break_(held["token"], "a test")
+    lock.break_(held["token"], "a test", force=True)
     again = consoles[1].call_api("POST", f"locks/{name}", headers=key)
     assert again["token"] > held["token"]
-    lock.break_(again["token"], "a test")
+    lock.break_(again["token"], "a test", force=True)
     lock.acquire()
     assert consoles[1].call_api("POST", f"locks/{name}", headers=key).status == 423
 

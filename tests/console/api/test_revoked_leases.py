@@ -86,7 +86,7 @@ def test_graceful_lock_break_refuses_renewals_and_completes_when_the_holder_rele
     consoles: Consoles, name: str, client: coord_core.Client
 ):
     held, lock = consoles[0].call_api("POST", f"locks/{name}", ttl=600), client.lock(f"/{name}")
-    breaking = in_thread(lock.break_, held["token"], "it hangs", wait=True)
+    breaking = in_thread(lock.break_, held["token"], "it hangs")
     until(lambda: consoles[1].call_api("PUT", f"locks/{name}", lease=held["lease"]).status == 410, what="a refusal")
     assert "it hangs" in consoles[0].call_api("PUT", f"locks/{name}", lease=held["lease"])["detail"]
     assert lock.holder().token == held["token"], "the refusal may get lost, so the program may still work"
@@ -100,7 +100,7 @@ def test_repeated_request_does_not_get_a_lock_that_is_being_revoked(consoles: Co
     key, lock = {"Idempotency-Key": name}, client.lock(f"/{name}")
     held = consoles[0].call_api("POST", f"locks/{name}", ttl=600, headers=key)
     if how == "break":
-        taking = in_thread(lock.break_, held["token"], "it hangs", wait=True)
+        taking = in_thread(lock.break_, held["token"], "it hangs")
     else:
         taking = in_thread(client.end_session, lock.holder().session)
     until(lambda: consoles[1].call_api("PUT", f"locks/{name}", lease=held["lease"]).status == 410, what="a refusal")

@@ -14,7 +14,7 @@ def token(client: coord_core.Client, path: str) -> int | None:
 
 
 def break_lock(client: coord_core.Client, path: str) -> None:
-    client.lock(path).break_(token(client, path), "the run should lose it")
+    client.lock(path).break_(token(client, path), "the run should lose it", force=True)
 
 
 def mark(ti: Any, task_id: str, state: str | None) -> None:

@@ -170,7 +170,7 @@ def test_release_fails_if_the_lock_was_lost(client: coord_core.Client, run: Any)
     def take_away() -> None:
         holder = client.lock("/orders").holder()
         assert holder is not None
-        client.lock("/orders").break_(holder.token, "a test")
+        client.lock("/orders").break_(holder.token, "a test", force=True)
 
     done = run(section(take_away))
     assert done.states == {"lock": "success", "work": "success", "unlock": "failed"}

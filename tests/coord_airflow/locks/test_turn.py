@@ -139,7 +139,7 @@ async def test_retry_of_a_task_that_was_killed_while_acquiring_is_first_in_the_q
     vars(context["ti"]).update(try_number=2)
     next_try = asyncio.create_task(asyncio.to_thread(sensor.execute, context))
     await until_async(lock.waiters, "the next try waits", in_thread=True)
-    await asyncio.to_thread(lock.break_, token, "instead of the end of its lease")
+    await asyncio.to_thread(lock.break_, token, "instead of the end of its lease", force=True)
     assert (await next_try)["token"] > token
 
 

@@ -98,7 +98,7 @@ ENDS = {
     "soft limit": lambda job: os.kill(job.pid, signal.SIGUSR1),
     "SIGKILL": lambda job: os.kill(job.pid, signal.SIGKILL),
     "revoke": lambda job: job.result.revoke(terminate=True),
-    "break": lambda job: job.shop.client.lock(DISK).break_(job.holder().token, "it hangs", wait=True),
+    "break": lambda job: job.shop.client.lock(DISK).break_(job.holder().token, "it hangs"),
     "end of session": lambda job: job.shop.client.end_session(job.holder().session),
 }
 
@@ -159,7 +159,7 @@ def test_programs_of_a_plain_step_end_if_it_is_retried_after_a_time_limit(shop, 
     job = start(shop, "plain_autoretry", is_step=True)
     ENDS["soft limit"](job)
     until(lambda: job.running() == 0, "the programs end")
-    shop.client.lock(DISK).break_(job.holder().token, "its retry is due tomorrow")
+    shop.client.lock(DISK).break_(job.holder().token, "its retry is due tomorrow", force=True)
 
 
 def test_programs_of_a_run_without_a_lock_end_too(shop, start):

@@ -242,7 +242,7 @@ def test_copy_of_an_old_run_does_not_take_a_free_permit(declare, client, ran):
 @pytest.mark.usefixtures("old_worker")
 def test_loss_of_the_old_lock_is_reported_without_its_key(declare, client, shown):
     def lose(task):
-        client.lock(OLD_LOCK).break_(task.coord.token, "test")
+        client.lock(OLD_LOCK).break_(task.coord.token, "test", force=True)
         task.coord.check()
 
     result = call(declare(during=lose))

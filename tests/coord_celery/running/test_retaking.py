@@ -286,5 +286,5 @@ def test_operator_can_break_the_lock_of_the_message_after_a_retake(running, work
     new = lose_session(worker)
     until(lambda: task.coord._run.grant.session_id == new, "the run counts again")
     lock = message_lock(other)
-    lock.break_(lock.holder().token, "it hangs")
+    lock.break_(lock.holder().token, "it hangs", force=True)
     until(lambda: is_stopped(task), "the run is stopped")

@@ -96,7 +96,7 @@ def test_broken_lock_raises_lock_lost_only_in_the_task_that_held_it(shop, name):
     gate = shop.gate()
     result, other = (shop.task("guarded_by_exception").delay(each, gate) for each in (name, f"{name}-other"))
     shop.run_of(other.id)
-    shop.lock("guarded_by_exception", f'name="{name}"').break_(shop.run_of(result.id).token, "it hangs")
+    shop.lock("guarded_by_exception", f'name="{name}"').break_(shop.run_of(result.id).token, "it hangs", force=True)
     with pytest.raises(LockLost, match="an operator has broken it"):
         result.get(timeout=60)
     shop.open_gate(gate)

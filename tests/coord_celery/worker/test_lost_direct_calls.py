@@ -35,7 +35,7 @@ def test_plain_caller_catches_the_break_of_a_lock(make_shop, pool, way):
     shop = start_worker(make_shop, pool, ttl="9")
     result = start(shop, way)
     (row,) = rows_of_holders(shop)
-    shop.client.lock(row.path.removeprefix(shop.client.namespace)).break_(row.holder.token, "it hangs")
+    shop.client.lock(row.path.removeprefix(shop.client.namespace)).break_(row.holder.token, "it hangs", force=True)
     assert result.get(timeout=120) == "caught"
 
 

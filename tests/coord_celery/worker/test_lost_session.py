@@ -174,13 +174,13 @@ def test_operator_stops_a_task_or_a_step_for_good(make_shop, pool):
 
     lock = shop.lock("guarded", 'name="k"')
     broken = shop.task("guarded").delay("k", shop.gate())
-    lock.break_(shop.run_of(broken.id).token, "it hangs", wait=True)
+    lock.break_(shop.run_of(broken.id).token, "it hangs")
     freed_ns = time.monotonic_ns()
     assert_fails(broken, f"coord stopped {SHOP}.guarded, because its lock was taken away")
     assert shop.run_of(broken.id).seen < freed_ns
 
     workflow = singleton_workflow(step(shop, "first", gate=shop.gate()) | step(shop, "last"), "nightly").delay()
-    shop.client.lock("/nightly").break_(started(shop, "first")[0]["token"], "it hangs", wait=True)
+    shop.client.lock("/nightly").break_(started(shop, "first")[0]["token"], "it hangs")
     assert_fails(workflow, "coord stopped step, because its lock was taken away")
 
     ended = shop.task("guarded").delay("k", shop.gate())

@@ -252,7 +252,7 @@ def test_broken_lock_and_ended_session_are_named(make_shop):
     lock = shop.lock("in_turn", 'name="a"')
     holder = lock.holder()
 
-    lock.break_(holder.token, "it hangs", wait=True)
+    lock.break_(holder.token, "it hangs")
     assert error_of(broken) == f"coord stopped {GUARDED}, because its lock was taken away"
     (line,) = own_lines(worker, broken)
     assert "it hangs" in line
@@ -271,7 +271,7 @@ def test_plain_step_of_a_workflow_says_why_it_was_stopped(own_cluster, make_shop
     (line,) = started(shop, "old")
     if cause is StopCause.LOCK_TAKEN:
         lock = shop.client.lock("/nightly")
-        lock.break_(lock.holder().token, "it hangs", wait=True)
+        lock.break_(lock.holder().token, "it hangs")
     else:
         own_cluster.signal_nodes(signal.SIGSTOP)
     wait_dead(line["pid"])

@@ -232,7 +232,7 @@ def check_lost_lock(deployment):
     result = shop.task("guarded").delay("k", shop.gate())
     run = shop.run_of(result.id)
     started = process_started(run.pid)
-    shop.lock("guarded", 'name="k"').break_(run.token, "a test")
+    shop.lock("guarded", 'name="k"').break_(run.token, "a test", force=True)
     if deployment.way.pool == "prefork":
         until(lambda: not is_running(run.pid, started), "the pool process is killed")
     until(lambda: result.state == "FAILURE", "the task is stopped")

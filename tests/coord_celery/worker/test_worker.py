@@ -250,7 +250,7 @@ def test_broken_lock_goes_to_the_next_task_and_its_holder_is_notified(shop, name
     run = shop.run_of(first.id)
     second = shop.app.send_task("tests.coord_celery.shop.guarded_regardless", (name,))
     until(lambda: second.state == "WAITING", "the next one waits")
-    shop.lock("guarded_regardless", f'name="{name}"').break_(run.token, "it hangs")
+    shop.lock("guarded_regardless", f'name="{name}"').break_(run.token, "it hangs", force=True)
     assert shop.run_of(second.id, ended=True).token > run.token
     shop.open_gate(gate)
     with pytest.raises(LockLost):
@@ -265,7 +265,7 @@ def test_task_whose_lock_is_broken_is_stopped_according_to_on_lost(shop, name, t
     gate = shop.gate()
     result, other = shop.task(task_name).delay(name, gate), shop.task("guarded_regardless").delay(name, gate)
     shop.run_of(other.id)
-    shop.lock(task_name, f'name="{name}"').break_(shop.run_of(result.id).token, "it hangs", wait=True)
+    shop.lock(task_name, f'name="{name}"').break_(shop.run_of(result.id).token, "it hangs")
     with pytest.raises(error):
         result.get(timeout=60)
     shop.open_gate(gate)

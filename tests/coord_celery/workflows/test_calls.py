@@ -11,7 +11,7 @@ from tests.coord_celery.workflows.examples import nightly
 def lose_lock(bench, how="broken"):
     holder = bench.lock.holder()
     if how == "broken":
-        bench.lock.break_(holder.token, "a test")
+        bench.lock.break_(holder.token, "a test", force=True)
     else:
         bench.app.coord_link.client().end_session(holder.session, force=True)
 

@@ -23,7 +23,7 @@ from tests.support.waiting import until
 
 
 def break_lock(bench):
-    bench.lock.break_(bench.token(), "a test")
+    bench.lock.break_(bench.token(), "a test", force=True)
 
 
 def unavailable(*_, **__):

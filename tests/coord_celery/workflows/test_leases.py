@@ -23,7 +23,7 @@ def _long_sessions(app):
 
 
 def break_lock(bench):
-    bench.lock.break_(bench.token(), "it hangs", wait=True)
+    bench.lock.break_(bench.token(), "it hangs")
 
 
 def run_of(message):

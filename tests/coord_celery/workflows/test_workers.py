@@ -145,7 +145,7 @@ def test_long_step_keeps_the_lock_as_long_as_it_can_renew_the_lease(shop):
 def test_step_is_stopped_if_an_operator_breaks_the_lock(shop):
     shop.start_worker("-c", "1", *STEPS)
     result = singleton_workflow(step(shop, "long", gate=shop.gate()), "nightly").delay()
-    shop.client.lock("/nightly").break_(started(shop, "long")[0]["token"], "a test")
+    shop.client.lock("/nightly").break_(started(shop, "long")[0]["token"], "a test", force=True)
     assert str(result.get(timeout=60, propagate=False)) == "coord stopped step, because its lock was taken away"
 
 

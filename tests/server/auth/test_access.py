@@ -37,9 +37,9 @@ def break_lock(cluster: Cluster, token: str, *, by_command: bool) -> None:
     grant = cluster.owner.lock(path).acquire()
     assert grant is not None
     if by_command:
-        cluster.command(token, "locks", "break", path, "--token", str(grant.token), "--reason", "test")
+        cluster.command(token, "locks", "break", path, "--token", str(grant.token), "--reason", "test", "--force")
     else:
-        cluster.client(token).lock(path).break_(grant.token, "test")
+        cluster.client(token).lock(path).break_(grant.token, "test", force=True)
 
 
 def end_session(cluster: Cluster, token: str, *, by_command: bool) -> None:
@@ -268,7 +268,7 @@ def test_namespaced_token_cannot_see_or_change_other_namespaces(cluster: Cluster
         lambda: shops.topic("/shop/orders").publish(b"1", once="/mail/once"),
         lambda: shops.parking("/shop/lot").park("k", "1", b"", lock="/mail/l"),
         lambda: cluster.client("shop", "/mail").value("/v").get(),
-        lambda: cluster.client("shop-operator").lock("/mail/l").break_(1, "test"),
+        lambda: cluster.client("shop-operator").lock("/mail/l").break_(1, "test", force=True),
         lambda: next(iter(shops.value("/mail/v").watch())),
     ):
         with pytest.raises(coord_core.PermissionDenied, match=r"for /shop, but .* '/mail/"):

@@ -34,7 +34,7 @@ async def test_broken_lock_is_logged_once_with_path_token_operator_and_reason(
     async with coord_core.AsyncClient(f"coord://{urls}/app", label="alice") as client:
         grant = await client.lock("/l", label="hangs").acquire()
         assert grant is not None
-        await client.lock("/l").break_(grant.token, "node h1 is gone")
+        await client.lock("/l").break_(grant.token, "node h1 is gone", force=True)
         # After this request, all three nodes have applied the earlier entries.
         assert await client.lock("/l").acquire() is not None
     await nodes.stop_all()
@@ -133,7 +133,7 @@ async def test_operators_and_refused_clients_are_recorded_with_their_tokens(
         for _ in range(3):
             with pytest.raises(PermissionDenied):
                 await alice.lock("/mail/l").acquire()
-        await operator.lock("/shop/l").break_(grant.token, "it hangs")
+        await operator.lock("/shop/l").break_(grant.token, "it hangs", force=True)
         session = alice.session.session_id
         assert session is not None
         await operator.end_session(session, force=True)

@@ -110,7 +110,7 @@ def test_coord_server_publishes_its_audit_log(tmp_path: Path) -> None:
         with coord_core.connect(f"coord://{address}") as client:
             grant = client.lock("/l").acquire()
             assert grant is not None
-            client.lock("/l").break_(grant.token, "it hangs")
+            client.lock("/l").break_(grant.token, "it hangs", force=True)
             (message,) = until(lambda: client.topic("/audit").read(), what="a message")
         record = json.loads(message.payload)
         assert (record["event"], record["about"], record["reason"]) == ("lock broken", "'/l'", "it hangs")

@@ -99,6 +99,6 @@ async def test_programs_keep_their_locks_during_the_upgrade(nodes: Nodes, tmp_pa
     for program in (early, late):
         await program.grant.check()
         with pytest.raises(PermissionDenied, match="'shop-worker' has the role use for /shop"):
-            await program.client.lock("/early").break_(early.grant.token, "only operators may do this")
+            await program.client.lock("/early").break_(early.grant.token, "only operators may do this", force=True)
         assert program.client.session.session_id == program.grant.session_id
         await program.client.close()

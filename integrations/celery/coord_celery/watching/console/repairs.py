@@ -177,7 +177,7 @@ async def _free_key(visit: Visit) -> Proposal:
         if holder is not None:
             with suppress(errors.NotHolder):  # it has just ended
                 lock = AsyncDistributedLock(core_of(client), path, await visitor_as_owner(visit))
-                await lock.break_(holder.token, reason, wait=True)
+                await lock.break_(holder.token, reason)
         for reserved in reservations:
             is_cleared = await clear_reservation(client, reserved)
             if not is_cleared and holder is None:
@@ -206,7 +206,7 @@ async def _free_key(visit: Visit) -> Proposal:
             'A task with on_lost="ignore" is not stopped. Outside the prefork pool, a blocking call delays the stop. The task '
             "may then run beside the next one.",
         )
-        command = f"{command_line('coord locks break', path)} --token {holder.token} --wait --reason REASON"
+        command = f"{command_line('coord locks break', path)} --token {holder.token} --reason REASON"
         command_note = ""
         button = "Stop the task and free the key"
         request = "LockBreak"
