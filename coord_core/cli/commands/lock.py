@@ -286,6 +286,8 @@ def _make_lock_or_semaphore(options: LockOptions, client: AsyncClient, label: st
 
 async def _connect_and_acquire(options: LockOptions, client: AsyncClient, handle: Handle) -> AsyncGrant:
     """Raises `CommandFailed`: 75 if another process holds the lock; 3 if no node leads or the connection was lost."""
+    from coord_core.client.session.effects import SessionState
+
     clock = asyncio.get_running_loop().time
     began = clock()
     await _find_leader(options, client)
@@ -295,7 +297,7 @@ async def _connect_and_acquire(options: LockOptions, client: AsyncClient, handle
         grant = await handle.acquire(timeout=wait)
     finally:
         explaining.cancel()
-    if grant is None and client.session.session_id is None:
+    if grant is None and client.session.state is not SessionState.CONNECTED:
         why = f"lost the connection to the cluster while waiting for {options.path}"
         raise CommandFailed(Exit.UNAVAILABLE, client.session._with_refusal(why))
     if grant is None:

@@ -45,7 +45,7 @@ from coord_core.protocol.read_write import ReadWriteAcquire
 from coord_core.protocol.remote_calls import WorkCancel, WorkScheduled, WorkSubmit
 from coord_core.protocol.results import NotGranted
 from coord_core.protocol.streams import Announced, Joined, Subscribe
-from coord_core.protocol.unions import FREEING, Announcing, Answer, Call, Operation, Patient, Result, Waiting
+from coord_core.protocol.unions import FREEING, Acquiring, Announcing, Answer, Call, Operation, Patient, Result, Waiting
 from coord_core.protocol.values import ValueConflict
 from coord_core.types import AttachmentId, RequestNumber, SessionId
 
@@ -475,11 +475,14 @@ def _last_refusal(request: Request, link: LeaderLink) -> LastConnectError:
 
 
 def _outcome_if_unanswered(request: Request, reason: str, link: LeaderLink) -> Outcome:
+    body = request.body
+    # The caller of a try would take `NotGranted` for a busy lock, and skip work that nobody does.
+    is_try = isinstance(body, Acquiring) and body.wait_ms == 0 and reason == "timeout"
     # A barrier wait cannot be reported as not granted: it may have passed the barrier, which cannot be undone.
-    if isinstance(request.body, Waiting) and not isinstance(request.body, BarrierWait):
+    if isinstance(body, Waiting) and not isinstance(body, BarrierWait) and not is_try:
         return NotGranted(reason)
     known = link.last_error if link.last_error.by_cluster else _last_refusal(request, link)
-    if request.kind is Kind.ASK:
+    if request.kind is Kind.ASK or is_try:
         return Unavailable(known.explain("the cluster did not answer in time"), reason=reason)
     return OutcomeUnknown(known.explain(UNANSWERED_TEXT), reason=reason)
 

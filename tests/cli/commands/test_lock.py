@@ -206,6 +206,21 @@ def test_command_is_killed_when_the_cluster_stalls(start_dev: StartDev) -> None:
         assert "Traceback" not in said
 
 
+@pytest.mark.slow
+def test_wait_that_ends_in_an_outage_is_no_skip(start_dev: StartDev) -> None:
+    dev = start_dev()
+    with coord_core.connect(f"{dev.url}?ttl=5m") as client:
+        lock = client.lock("/held")
+        lock.acquire()
+        with locking(dev, "/held", "true", more=("--wait", "10s", "--skip-exit-code", "0")) as process:
+            until(lock.waiters, what="the waiter")
+            dev.signal_nodes(signal.SIGSTOP)
+            try:
+                assert process.wait(TIMEOUT_S) == Exit.UNAVAILABLE
+            finally:
+                dev.signal_nodes(signal.SIGCONT)
+
+
 def lease_left(cluster: Dev) -> float:
     """Return how many seconds are left of the lease of the only session that holds something."""
 

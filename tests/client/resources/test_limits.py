@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coord_core import InvalidRequest, LockLost, LostError, NotHolder, RateLimiter, WrongType
+from coord_core import InvalidRequest, LockLost, LostError, NotHolder, RateLimiter, Unavailable, WrongType
 from coord_core.client.resources.limiter import AsyncRateLimiter, parse_rate
 from coord_core.protocol.locks import LISTED_KINDS, ListCursor
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell
@@ -392,6 +392,29 @@ async def test_sessions_are_listed_and_can_be_ended(shell: Shell, addresses: Add
     assert await shell.go(clients[0].end_session, session, force=True) is True
     assert await shell.go(clients[0].end_session, session, force=True) is False
     assert await shell.go(clients[0].lock("/2").holder) is None
+
+
+@ASYNC_ONLY
+async def test_unanswered_try_is_unavailable_and_not_a_busy_lock(
+    shell: AsyncShell, fake: FakeCluster, session_settings: dict[str, int]
+) -> None:
+    """Otherwise every machine would skip the job, and each would believe that another one runs it."""
+    session_settings["acquire_grace_ms"] = 100
+    client = shell.connect(fake.addresses)
+    await client.wait_connected()
+    fake.holds = True
+
+    async def job() -> None:
+        pytest.fail("the job has no lock")
+
+    for call in (
+        client.lock("/a").if_free()(job),
+        client.lock("/b").try_acquire,
+        client.semaphore("/c", 2).try_acquire,
+        client.read_write_lock("/d").write().try_acquire,
+    ):
+        with pytest.raises(Unavailable, match="did not answer"):
+            await call()
 
 
 @ASYNC_ONLY
