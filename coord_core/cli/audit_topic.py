@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from coord_core.cli.own_node import with_secret
 from coord_core.client.blocking.client import Client
+from coord_core.client.for_plugins import own_topic
 from coord_core.client.resources.topic_data import OutgoingMessage
 from coord_core.client.url import ClientUrl
 from coord_core.config import ServerConfig
@@ -78,7 +79,7 @@ class AuditTopic:
                 client.close(STOP_S / 2)
                 client = Client(url, label=label)
             try:
-                client.topic(config.audit_topic).publish_all([OutgoingMessage(text.encode()) for text in batch])
+                own_topic(client.topic(config.audit_topic)).publish_all([OutgoingMessage(text.encode()) for text in batch])
             except CoordError as error:
                 if log_limiter.should_log(error.code):
                     what = "node %s cannot publish its audit log to %s, and tries again: %s"

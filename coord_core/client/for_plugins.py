@@ -48,6 +48,7 @@ from coord_core.client.operators.listing import LockListing as LockListing
 if TYPE_CHECKING:
     from coord_core.client.blocking.client import Client
     from coord_core.client.blocking.subscription import Subscription
+    from coord_core.client.blocking.topic import DistributedTopic
     from coord_core.client.core import Core
     from coord_core.protocol.topics import TopicFetched
 
@@ -94,6 +95,16 @@ def run[T](client: Client, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]
 def commit_without_rewind(subscription: Subscription[Any]) -> None:
     """Commit now.  If that fails, the subscription repeats no message, as after an automatic commit."""
     subscription._client.run(subscription._inner._commit_without_rewind)
+
+
+def own_topic[T: (AsyncDistributedTopic, DistributedTopic)](topic: T) -> T:
+    """Return the handle of a plugin's own topic.  Each publish with it makes the topic's age count as chosen, whatever it is.
+
+    So a consumer group that nobody reads cannot make the topic grow, also if the topic is older than machine version 7.
+    """
+    inner = topic if isinstance(topic, AsyncDistributedTopic) else topic._inner
+    inner._chooses_age = True
+    return topic
 
 
 async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> TopicFetched:

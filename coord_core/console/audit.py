@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from coord_core.access import Role
-from coord_core.client.for_plugins import AsyncClient, TopicMessage
+from coord_core.client.for_plugins import AsyncClient, TopicMessage, own_topic
 from coord_core.errors import CoordError, WrongType
 
 if TYPE_CHECKING:
@@ -153,7 +153,11 @@ class Recorder:
         logger.info("%s", text)
         try:
             client = await self.visit.client_without_namespace()
-            await client.topic(self.topic, label="console").publish(text.encode())
+            topic = client.topic(self.topic, label="console")
+            # An application may use a topic of the same name.  Its age is not the console's to choose.
+            if all(_parse_record(oldest, self.topic) for oldest in await topic.read(limit=1)):
+                topic = own_topic(topic)
+            await topic.publish(text.encode())
         except CoordError as error:
             logger.warning("the audit topic %s has not confirmed this record: %s", self.topic, error)
             raise

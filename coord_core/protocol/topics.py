@@ -57,7 +57,11 @@ class Retention(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Maximum number of retained records.  Up to 1/64 more can stay.  None: no limit.
     records: int | None = None
     #: Maximum age of the retained records, in cluster time.  Records can stay up to 1/64 longer.  None: no limit.
+    #: If nobody has chosen the age, records also stay until every consumer group has read them.
     age_ms: int | None = RETENTION_AGE_MS_DEFAULT
+
+
+LIMITS = Retention.__struct_fields__
 
 
 class TopicRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -94,6 +98,8 @@ class TopicCreate(OperationStruct, frozen=True, tag=30):
 
     path: str
     retention: Retention = Retention()
+    #: Whether the age is chosen even if it is the default.  Any other age always counts as chosen.
+    chooses_age: bool = False
 
 
 class TopicConfigure(OperationStruct, frozen=True, tag=31):
@@ -101,6 +107,15 @@ class TopicConfigure(OperationStruct, frozen=True, tag=31):
 
     path: str
     retention: Retention
+    #: The names of the fields of `retention` to use; the other limits stay.  With "age_ms", the age is chosen.
+    #: None: all fields, and the default age counts as not chosen.
+    only: tuple[str, ...] | None = None
+
+    def applied_to(self, present: Retention) -> Retention:
+        """Return the limits of a topic after this change."""
+        if self.only is None:
+            return self.retention
+        return msgspec.structs.replace(present, **{name: getattr(self.retention, name) for name in LIMITS if name in self.only})
 
 
 class TopicPublish(OperationStruct, frozen=True, tag=32):
@@ -125,6 +140,8 @@ class TopicPublish(OperationStruct, frozen=True, tag=32):
     fence: Fence | None = None
     #: How long the deduplication id (`once`) is remembered.  None: ONCE_MS, as in machine version 1.
     once_ms: int | None = None
+    #: From now on, the age that the topic has counts as chosen.  For a publisher that owns the topic, such as a plugin.
+    chooses_age: bool = False
 
 
 class TopicAppend(OperationStruct, frozen=True, tag=38):
@@ -135,6 +152,8 @@ class TopicAppend(OperationStruct, frozen=True, tag=38):
 
     path: str
     messages: tuple[Message, ...]
+    #: As in `TopicPublish`.
+    chooses_age: bool = False
 
 
 class TopicDelete(OperationStruct, frozen=True, tag=33):
@@ -310,6 +329,8 @@ class TopicState(AnswerStruct, frozen=True, tag=130):
     retention: Retention
     groups: tuple[GroupCursor, ...]
     time_ms: int
+    #: Whether the age limit spares the records that a group has not read, because nobody has chosen it.
+    keeps_unread: bool = False
 
 
 class TopicSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):

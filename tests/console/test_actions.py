@@ -45,6 +45,16 @@ async def test_lock_is_broken_with_a_reason(browser: Browser, nodes: Nodes):
         assert "look at the lock again" in (await browser.post(url, {"reason": "again"})).text
 
 
+@pytest.mark.parametrize("is_applications", [False, True])
+async def test_console_chooses_the_age_of_its_audit_topic_only(browser: Browser, nodes: Nodes, is_applications):
+    async with coord_core.connect_async(nodes.url()) as client, client.lock("/busy"):
+        await client.topic("/audit").publish(b"an order" if is_applications else b'{"event": "lock broken", "node": "n1"}')
+        await client.parking("/lot").park("alice", "one", b"", lock="/busy")
+        await browser.post("/work/drop?name=/lot&key=alice&id=one", {"reason": "not needed"})
+        info = await client.topic("/audit").info()
+        assert (info.end, info.keeps_unread) == (2, is_applications)
+
+
 async def test_operator_can_drop_parked_messages(browser: Browser, nodes: Nodes):
     async with coord_core.connect_async(nodes.url()) as client, client.lock("/busy"):
         lot, url = client.parking("/lot"), "/work/drop?name=/lot&key=alice&id=one"

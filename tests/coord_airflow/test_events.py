@@ -94,6 +94,7 @@ def test_failures_and_skips_are_published_without_the_text_of_the_error(
     ]
     published = [json.loads(message.payload) for message in client.topic("/airflow/events").read()]
     assert published == [each | {"deployment": "tests"} for each in expected]
+    assert not client.topic("/airflow/events").info().keeps_unread
 
 
 @pytest.mark.parametrize(

@@ -311,11 +311,12 @@ def _topic_number(it: Everything) -> TopicNumber:
 
 
 def _topic_create(it: Everything) -> GeneratedRequest:
-    return it.anyone(), TopicCreate(it.path("topic"), _random_retention(it))
+    return it.anyone(), TopicCreate(it.path("topic"), _random_retention(it), it.random.random() < 0.3)
 
 
 def _topic_configure(it: Everything) -> GeneratedRequest:
-    return it.anyone(), TopicConfigure(it.path("topic"), _random_retention(it))
+    only = it.random.choice((None, None, (), ("bytes",), ("records", "age_ms")))
+    return it.anyone(), TopicConfigure(it.path("topic"), _random_retention(it), only)
 
 
 def _topic_publish(it: Everything) -> GeneratedRequest:
@@ -329,7 +330,8 @@ def _topic_publish(it: Everything) -> GeneratedRequest:
 
 
 def _topic_append(it: Everything) -> GeneratedRequest:
-    return it.anyone(), TopicAppend(it.path("topic"), tuple(Message(b"x" * size) for size in range(it.random.choice((1, 3, 20)))))
+    messages = tuple(Message(b"x" * size) for size in range(it.random.choice((1, 3, 20))))
+    return it.anyone(), TopicAppend(it.path("topic"), messages, it.random.random() < 0.05)
 
 
 def _topic_delete(it: Everything) -> GeneratedRequest:

@@ -69,6 +69,7 @@ SMALL_LIMITS = {
     "base.streams.RING_RECORDS_MAX": 60,
     "base.streams._EMPTY_SLOTS_MAX": 20,
     "base.timers.TIMERS_FIRED_MAX": 3,
+    "topics.topics.RETENTION_AGE_MS_DEFAULT": 1_000,
     "topics.topics.TOPICS_MAX": 4,
     "values.values.VALUES_BYTES_MAX": 40,
     "parking.waiting_queues.KEYS_CALLED_MAX": 2,

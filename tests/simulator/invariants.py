@@ -303,7 +303,10 @@ def _check_topics(machine: Machine, attachments: dict[AttachmentId, Attachment])
         assert all(segment.count > 0 and segment.first_ms <= segment.last_ms for segment in segments)
         assert not segments or segments[-1].first + segments[-1].count == kept.end
         assert len(segments) < 2 or kept.bytes <= kept.retention.bytes, f"{path} keeps too much"
-        assert topic.timer is not None or kept.expires_at_ms() is None, f"{path} will not age"
+        if topic.timer is None and kept.expires_at_ms() is not None:
+            is_unread = any((group.committed or 0) < segments[0].first + segments[0].count for group in topic.groups.values())
+            assert is_unread, f"{path} will not age"
+            assert topics._keeps_unread(topic), f"{path} outlasts its chosen age"
         for name, group in topic.groups.items():
             assert group.committed is not None or group.claim is not None, f"group {name} of {path} remembers nothing"
             assert group.committed is None or 0 <= group.committed <= kept.end

@@ -44,6 +44,7 @@ from tests.simulator.workloads.locks import (
     REVOKED_SEMAPHORE,
     SEMAPHORES,
 )
+from tests.simulator.workloads.topics import short_default_age
 from tests.stop_first import Row
 
 #: After all faults are healed, a leader must be ready within this number of maximum election timeouts.
@@ -169,7 +170,7 @@ def run(seed: int, *, mix: Mix | None = None, echo: Callable[[str], None] | None
     drill = "" if mix in (None, drawn) else next((name for name, known in NAMED_MIXES.items() if known == mix), "")
     mix = mix or drawn
     try:
-        with mix.speed.bounds():
+        with mix.speed.bounds(), short_default_age():
             return _Run(simulator, mix, disks).report()
     except Exception as cause:
         raise Failure(seed, mix, cause, simulator.trace.tail(), drill) from cause

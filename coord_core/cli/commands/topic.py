@@ -65,38 +65,39 @@ topic.add_command(subscribe)
 
 @topic.command(epilog="Example:  coord topic create /orders --max-bytes 10GiB --max-age 30d")
 @click.argument("name", type=TOPIC)
+@click.option("--max-bytes", type=Size(), help="Delete the oldest messages when the topic is larger than this.  [default: 1GiB]")
+@click.option("--max-records", type=click.IntRange(0), help="Keep at most this many messages.  0: no limit.  [default: no limit]")
 @click.option(
-    "--max-bytes",
-    type=Size(),
-    default="1GiB",
-    show_default=True,
-    help="Delete the oldest messages when the topic is larger than this.",
+    "--max-age",
+    type=DURATION,
+    help="Delete messages that are older than this, read or not.  0: no limit.  [default: 7d, and until every group has read them]",
 )
-@click.option("--max-records", type=click.IntRange(1), help="Keep at most this many messages.  [default: no limit]")
-@click.option(
-    "--max-age", type=DURATION, default="7d", show_default=True, help="Delete messages that are older than this.  0: no limit."
-)
-@click.option("--update", is_flag=True, help="Change the limits of an existing topic.")
+@click.option("--update", is_flag=True, help="If the topic exists, change the limits that are given, and leave the others.")
 @pass_settings
-def create(settings: Settings, name: str, max_bytes: int, max_records: int | None, max_age: float, update: bool) -> None:
+def create(settings: Settings, name: str, update: bool, **options: float | None) -> None:
     """Create the topic NAME, or change its limits.
 
     You do not have to create a topic: the first message does it, with the default limits.  Messages over a limit are deleted in
     parts of about a 64th of the limit, the oldest first.  Old parts keep their size when you lower the limit, so much less
     than the new limit may be left.
     """
-    limits = {"max_bytes": max_bytes, "max_records": max_records, "max_age": max_age or None}
+    limits: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
+    for option in ("max_records", "max_age"):
+        if limits.get(option) == 0:
+            limits[option] = None
     client = client_of(settings)
     handle = client.topic(name)
 
     async def work() -> None:
-        if await handle.create(**limits):  # type: ignore[arg-type]
+        if await handle.create(**limits):
             settings.note(f"created {handle.path}")
-        elif update:
-            await handle.configure(**limits)  # type: ignore[arg-type]
+        elif not update:
+            raise CommandFailed(Exit.CONFLICT, f"{handle.path} already exists; to change its limits, use --update")
+        elif limits:
+            await handle.configure(**limits)
             settings.note(f"changed the limits of {handle.path}")
         else:
-            raise CommandFailed(Exit.CONFLICT, f"{handle.path} already exists; to change its limits, use --update")
+            settings.note(f"{handle.path} already exists, and keeps its limits")
 
     run(client, work())
 
@@ -173,6 +174,7 @@ def describe(settings: Settings, name: str) -> None:
         "max_bytes": kept.bytes,
         "max_records": kept.records,
         "max_age_s": None if kept.age_ms is None else kept.age_ms / 1000,
+        "keeps_unread": info.keeps_unread,
     }
     if settings.output in ("json", "jsonl"):
         write_json({**document, "groups": _group_rows(info)})

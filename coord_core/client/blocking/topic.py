@@ -14,14 +14,16 @@ from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S
 from coord_core.client.resources.listeners import Listener
 from coord_core.client.resources.topic import AsyncDistributedTopic
 from coord_core.client.resources.topic_data import (
+    NOT_GIVEN,
     Consistency,
     From,
+    NotGiven,
     OutgoingMessage,
     Published,
     TopicMessage,
     TopicStatus,
 )
-from coord_core.protocol.topics import RETENTION_AGE_MS_DEFAULT, RETENTION_BYTES_DEFAULT
+from coord_core.protocol.topics import RETENTION_BYTES_DEFAULT
 
 
 class DistributedTopic(Blocking[AsyncDistributedTopic]):
@@ -56,6 +58,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
         """When `publish` returns; see `with_consistency`."""
         return self._inner.consistency
 
+    _chooses_age = False
+
     def with_consistency(self, consistency: Consistency) -> DistributedTopic:
         """Return a handle of the same topic whose `publish` returns as `consistency` says."""
         return DistributedTopic(self._client, self._inner.with_consistency(consistency))
@@ -65,7 +69,7 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
         *,
         max_bytes: IntLike = RETENTION_BYTES_DEFAULT,
         max_records: IntLike | None = None,
-        max_age: Seconds | None = RETENTION_AGE_MS_DEFAULT / 1000,
+        max_age: Seconds | NotGiven | None = NOT_GIVEN,
     ) -> bool:
         """Create the topic; return False if it exists already, which does not change it.
 
@@ -73,19 +77,20 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
             max_bytes: How many bytes to keep; default 1 GiB.
             max_records: How many messages to keep; up to 1/64 more may be there. None: no
                 limit.
-            max_age: Seconds to keep each message, by the cluster's clock, which stands still
-                without a leader; default 7 days. None: no limit.
+            max_age: Seconds to keep each message, read or not, by the cluster's clock, which
+                stands still without a leader. None: no limit. Default: 7 days, and until every
+                consumer group has read the message.
         """
         return self._client.run(lambda: self._inner.create(max_bytes=max_bytes, max_records=max_records, max_age=max_age))
 
     def configure(
         self,
         *,
-        max_bytes: IntLike = RETENTION_BYTES_DEFAULT,
-        max_records: IntLike | None = None,
-        max_age: Seconds | None = RETENTION_AGE_MS_DEFAULT / 1000,
+        max_bytes: IntLike | NotGiven = NOT_GIVEN,
+        max_records: IntLike | NotGiven | None = NOT_GIVEN,
+        max_age: Seconds | NotGiven | None = NOT_GIVEN,
     ) -> None:
-        """Change all limits of the topic. Those that are not given are set to their defaults.
+        """Change the limits that are given. The others stay as they are.
 
         Args:
             max_bytes, max_records, max_age: As for `create`.

@@ -35,11 +35,14 @@ from coord_core.client.resources.consuming import Consumer, Fetched
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S
 from coord_core.client.resources.handle import Handle, makes_handle
 from coord_core.client.resources.listeners import Listener, call_listener, is_inside
+from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.retries import ADVICE_AT_END
 from coord_core.client.resources.topic_data import (
+    NOT_GIVEN,
     Consistency,
     From,
     GroupStatus,
+    NotGiven,
     OutgoingMessage,
     Published,
     TopicMessage,
@@ -52,13 +55,12 @@ from coord_core.client.resources.topic_data import (
 from coord_core.client.resources.topic_data import TopicListed as TopicListed
 from coord_core.client.runtime.driver import Driver
 from coord_core.client.runtime.nested_calls import announce
-from coord_core.errors import CoordError, InvalidRequest, NotFound, SessionClosed
-from coord_core.protocol.base import Fence, Owner
+from coord_core.errors import CoordError, DiskFull, InvalidRequest, NotFound, SessionClosed, UnsupportedVersion
+from coord_core.protocol.base import PATH_BYTES_MAX, Fence, Owner
 from coord_core.protocol.streams import Announced
 from coord_core.protocol.topics import (
     EARLIEST,
     FETCH_RECORDS_MAX,
-    RETENTION_AGE_MS_DEFAULT,
     RETENTION_BYTES_DEFAULT,
     RETENTION_BYTES_MAX,
     RETENTION_RECORDS_MAX,
@@ -87,6 +89,9 @@ _FETCH_BATCH_SIZE, _GROUP_FETCH_BATCH_SIZE = 1_000, 100
 
 #: Reading from a time starts this much earlier, so that rounding and small differences between clocks skip no message.
 _TIME_MARGIN_MS = 500
+
+#: The lock of `_replace_limits`, below the topic's path, and the seconds to wait for it: longer than the TTL of a holder that died.
+_LIMITS_LOCK, _LIMITS_WAIT_S = "/.limits", 60
 
 
 @made_by("topic")
@@ -119,6 +124,9 @@ class AsyncDistributedTopic(Handle):
 
     consistency: Consistency
 
+    #: Whether a publish makes the topic's age count as chosen: see `for_plugins.own_topic`.
+    _chooses_age = False
+
     def __init__(self, client: Core, path: str, owner: Owner, consistency: Consistency = Consistency.ASYNCHRONOUS) -> None:
         super().__init__(client, path)
         self.consistency = consistency
@@ -144,7 +152,7 @@ class AsyncDistributedTopic(Handle):
         *,
         max_bytes: IntLike = RETENTION_BYTES_DEFAULT,
         max_records: IntLike | None = None,
-        max_age: Seconds | None = RETENTION_AGE_MS_DEFAULT / 1000,
+        max_age: Seconds | NotGiven | None = NOT_GIVEN,
     ) -> bool:
         """Create the topic; return False if it exists already, which does not change it.
 
@@ -152,22 +160,22 @@ class AsyncDistributedTopic(Handle):
             max_bytes: How many bytes to keep; default 1 GiB.
             max_records: How many messages to keep; up to 1/64 more may be there. None: no
                 limit.
-            max_age: Seconds to keep each message, by the cluster's clock, which stands still
-                without a leader; default 7 days. None: no limit.
+            max_age: Seconds to keep each message, read or not, by the cluster's clock, which
+                stands still without a leader. None: no limit. Default: 7 days, and until every
+                consumer group has read the message.
         """
-        created: TopicCreated = await self._run_operation(
-            TopicCreate(self._full_path, _parse_retention(max_bytes, max_records, max_age))
-        )
+        limits = _parse_limits(max_bytes, max_records, max_age)
+        created: TopicCreated = await self._run_operation(TopicCreate(self._full_path, Retention(**limits), "age_ms" in limits))
         return created.created
 
     async def configure(
         self,
         *,
-        max_bytes: IntLike = RETENTION_BYTES_DEFAULT,
-        max_records: IntLike | None = None,
-        max_age: Seconds | None = RETENTION_AGE_MS_DEFAULT / 1000,
+        max_bytes: IntLike | NotGiven = NOT_GIVEN,
+        max_records: IntLike | NotGiven | None = NOT_GIVEN,
+        max_age: Seconds | NotGiven | None = NOT_GIVEN,
     ) -> None:
-        """Change all limits of the topic. Those that are not given are set to their defaults.
+        """Change the limits that are given. The others stay as they are.
 
         Args:
             max_bytes, max_records, max_age: As for `create`.
@@ -175,7 +183,12 @@ class AsyncDistributedTopic(Handle):
         Raises:
             NotFound: There is no such topic.
         """
-        await self._run_operation(TopicConfigure(self._full_path, _parse_retention(max_bytes, max_records, max_age)))
+        limits = _parse_limits(max_bytes, max_records, max_age)
+        change = TopicConfigure(self._full_path, Retention(**limits), tuple(limits))
+        try:
+            await self._run_operation(change)
+        except UnsupportedVersion:
+            await self._replace_limits(change)
 
     async def delete(self) -> None:
         """Delete the topic with its messages and groups. Does nothing if there is none."""
@@ -191,7 +204,9 @@ class AsyncDistributedTopic(Handle):
         if not state.topic:
             return None
         groups = tuple(GroupStatus(group.name, group.committed, group.lag, group.owner, group.missed) for group in state.groups)
-        return TopicStatus(self.path, state.topic, state.earliest, state.end, state.bytes, state.retention, groups)
+        return TopicStatus(
+            self.path, state.topic, state.earliest, state.end, state.bytes, state.retention, groups, state.keeps_unread
+        )
 
     # --- messages ----------------------------------------------------------------------------------------------------------------
 
@@ -241,7 +256,7 @@ class AsyncDistributedTopic(Handle):
             raise InvalidRequest("once_ttl needs `once`, the path that the cluster is to remember", field="once_ttl")
         message_id = "" if once is None else self._client.full_path(once, "once")
         conditions = (message_id, self._parse_fence(fence), arguments.ttl_ms(once_ttl, "once_ttl"))
-        operation = TopicPublish(*content, wait_ms, is_inside(), *conditions)
+        operation = TopicPublish(*content, wait_ms, is_inside(), *conditions, self._chooses_age)
         result: PublishedResult | Announced = await announce(self._client.driver(), operation, self._full_path, wait_ms)
         unacknowledged_by = result.unacknowledged if type(result) is Announced else ()
         return Published(result.offset, result.revision, unacknowledged_by)
@@ -265,7 +280,7 @@ class AsyncDistributedTopic(Handle):
         content = check_batch(messages)
         if not content:
             return None
-        result: PublishedResult = await self._run_operation(TopicAppend(self._full_path, content))
+        result: PublishedResult = await self._run_operation(TopicAppend(self._full_path, content, self._chooses_age))
         return Published(result.offset, result.revision, ())
 
     async def read(self, from_: From = "earliest", limit: IntLike = 1_000) -> list[TopicMessage]:
@@ -484,6 +499,16 @@ class AsyncDistributedTopic(Handle):
         """Undo a claim. If this client was the group's consumer before, it still is."""
         await self._consumer_group(group).release(only_new=True)
 
+    async def _replace_limits(self, change: TopicConfigure) -> None:
+        """Make a change in machine version 6, which can only replace all limits. A lock keeps concurrent changes apart."""
+        stem = self._full_path.encode()[: PATH_BYTES_MAX - len(_LIMITS_LOCK)].decode(errors="ignore").rstrip("/")
+        path = stem.removeprefix(self._client.url.namespace) + _LIMITS_LOCK
+        async with contextlib.AsyncExitStack() as stack:
+            with contextlib.suppress(DiskFull):  # a full disk refuses locks, and a lower limit is what frees it
+                await stack.enter_async_context(AsyncDistributedLock(self._client, path, self._owner, timeout=_LIMITS_WAIT_S))
+            state: TopicState = await self._client.driver().ask(TopicInfo(self._full_path))
+            await self._run_operation(TopicConfigure(self._full_path, change.applied_to(state.retention)))
+
     async def _fetch(self, start: int, records_max: int) -> TopicFetched:
         """Fetch records once, as `TopicFetch` describes."""
         fetched: TopicFetched = await self._client.driver().ask(TopicFetch(self._full_path, start, records_max))
@@ -576,6 +601,15 @@ class _TopicSource:
         return state.topic, state.end
 
 
-def _parse_retention(max_bytes: IntLike, max_records: IntLike | None, max_age: Seconds | None) -> Retention:
-    records = None if max_records is None else check_int("max_records", max_records, 1, RETENTION_RECORDS_MAX)
-    return Retention(check_int("max_bytes", max_bytes, 1, RETENTION_BYTES_MAX), records, arguments.age_ms(max_age))
+def _parse_limits(
+    max_bytes: IntLike | NotGiven, max_records: IntLike | NotGiven | None, max_age: Seconds | NotGiven | None
+) -> dict[str, Any]:
+    """Return the limits that are given, as fields of `Retention`."""
+    limits: dict[str, Any] = {}
+    if not isinstance(max_bytes, NotGiven):
+        limits["bytes"] = check_int("max_bytes", max_bytes, 1, RETENTION_BYTES_MAX)
+    if not isinstance(max_records, NotGiven):
+        limits["records"] = None if max_records is None else check_int("max_records", max_records, 1, RETENTION_RECORDS_MAX)
+    if not isinstance(max_age, NotGiven):
+        limits["age_ms"] = arguments.age_ms(max_age)
+    return limits

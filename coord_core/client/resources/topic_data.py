@@ -33,6 +33,18 @@ type From = str | IntLike | timedelta | datetime
 _AGE_MAX = timedelta(days=365_000)
 
 
+class NotGiven(Enum):
+    """The default of a limit.  It cannot be None, which means that there is no limit."""
+
+    NOT_GIVEN = "not given"
+
+    def __repr__(self) -> str:
+        return self.name
+
+
+NOT_GIVEN = NotGiven.NOT_GIVEN
+
+
 class Consistency(Enum):
     """When `DistributedTopic.publish` returns.
 
@@ -136,6 +148,8 @@ class TopicStatus:
         retention: The limits from `create` or `configure`.
         groups: The consumer groups, with their offset, lag, current consumer and the number of
             messages that they missed.
+        keeps_unread: Whether messages outlast the age limit until every group has read them.
+            True if nobody has chosen the age.
     """
 
     path: str
@@ -145,6 +159,7 @@ class TopicStatus:
     bytes: int
     retention: Retention
     groups: tuple[GroupStatus, ...]
+    keeps_unread: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,7 @@ What each version added:
         the consumer of a parking lot can commit single deliveries, and leave others stalled (`parking`)
         a key has a pending call, which a later one replaces, and a dispatcher sends (`pending`)
         a value can be written on the condition that other paths are free (`values`)
+        single limits of a topic can change, and an age that nobody has chosen deletes nothing that a group has not read (`topics`)
 """
 
 from coord_core.errors import ReleaseTooOld
@@ -114,6 +115,9 @@ VERSION_RATE_LANES = 6
 
 #: From this version on, a lower retention also deletes a part of a topic's oldest segment.
 VERSION_CUT_SEGMENT = 6
+
+#: From this version on, an age limit that nobody has chosen deletes no message that a consumer group has not read.
+VERSION_CHOSEN_AGE = 7
 
 
 def check_known(version: int, what: str) -> None:

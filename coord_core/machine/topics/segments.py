@@ -7,6 +7,8 @@ Rules:
 - Offsets start at 0, rise by one, and are never used twice.
 - If a topic has too many bytes, it deletes a segment at once, but never the newest record.  If it has too many records, it
   deletes a segment as soon as enough records are left without it.  By age, it deletes a segment when its last record is too old.
+- The caller can keep unread records from deletion by age.  Meanwhile, only a limited number of segments end by age.  Otherwise
+  they would be merged, and the size limit would delete most of the topic at once.
 - A lower retention can leave one segment that is far too large.  `cut` shortens it.
 - There are at most SEGMENTS_MAX.  Above, the two oldest are merged.
 """
@@ -20,6 +22,9 @@ from coord_core.protocol.topics import Retention
 
 #: A segment is full when it reaches 1/_SEGMENTS_PER_LIMIT of any retention limit.
 _SEGMENTS_PER_LIMIT = 64
+
+#: While unread records are kept, a segment ends by age only if there are fewer.  The size limit makes up to 128 more.
+_UNREAD_SEGMENTS_MAX = 96
 
 #: A smaller segment is not cut: that would free little, and make its size inexact.
 _CUT_BYTES_MIN = 1024 * 1024
@@ -71,13 +76,13 @@ class Segments:
         self._count_max = no_limit if retention.records is None else max(1, retention.records // _SEGMENTS_PER_LIMIT)
         self._age_max = no_limit if retention.age_ms is None else max(1, retention.age_ms // _SEGMENTS_PER_LIMIT)
 
-    def append(self, size: int, time_ms: int) -> int:
-        """Add a record of `size` bytes; return its offset."""
+    def append(self, size: int, time_ms: int, *, is_ageing: bool = True) -> int:
+        """Add a record of `size` bytes; return its offset.  `is_ageing`: False while the oldest records are kept as unread."""
         offset = self.end
         self.end = offset + 1
         self.bytes += size
         segment = self._segments[-1] if self._segments else None
-        if segment is None or self._is_full(segment, size, time_ms):
+        if segment is None or self._is_full(segment, size, time_ms, is_ageing):
             self._segments.append(Segment(offset, 1, size, time_ms, time_ms))
             if len(self._segments) > SEGMENTS_MAX:
                 self._merge_oldest()
@@ -87,11 +92,14 @@ class Segments:
         segment.last_ms = time_ms
         return offset
 
-    def trim(self, time_ms: int) -> bool:
-        """Delete the segments that the retention excludes; return whether there were any."""
+    def trim(self, time_ms: int, unread: int | None = None) -> bool:
+        """Delete the segments that the retention excludes; return whether there were any.
+
+        The age limit spares the records from the offset `unread` on.
+        """
         segments, retention = self._segments, self.retention
         before = len(segments)
-        while segments and self._exceeds_retention(segments[0], retention, time_ms):
+        while segments and self._exceeds_retention(segments[0], retention, time_ms, unread):
             self.bytes -= segments.popleft().bytes
         return len(segments) != before
 
@@ -132,15 +140,16 @@ class Segments:
 
     # --- internals ----------------------------------------------------------------------------------------------------------------
 
-    def _is_full(self, segment: Segment, size: int, time_ms: int) -> bool:
-        return (
-            segment.bytes + size > self._bytes_max
-            or segment.count >= self._count_max
-            or time_ms - segment.first_ms >= self._age_max
-        )
+    def _is_full(self, segment: Segment, size: int, time_ms: int, is_ageing: bool) -> bool:
+        if segment.bytes + size > self._bytes_max or segment.count >= self._count_max:
+            return True
+        if time_ms - segment.first_ms < self._age_max:
+            return False
+        return is_ageing or len(self._segments) < _UNREAD_SEGMENTS_MAX
 
-    def _exceeds_retention(self, oldest: Segment, retention: Retention, time_ms: int) -> bool:
-        if retention.age_ms is not None and oldest.last_ms + retention.age_ms <= time_ms:
+    def _exceeds_retention(self, oldest: Segment, retention: Retention, time_ms: int, unread: int | None) -> bool:
+        is_too_old = retention.age_ms is not None and oldest.last_ms + retention.age_ms <= time_ms
+        if is_too_old and (unread is None or oldest.first + oldest.count <= unread):
             return True
         if len(self._segments) == 1:
             return False

@@ -6,6 +6,8 @@ Rules:
 - A topic exists until it is deleted, also when it is empty, because its offsets must not start again.  Its number is the index of
   the entry that created it, and distinguishes it from a later topic with the same path.
 - `segments` tracks which records are kept, `consumer_groups` the positions of the groups.
+- An age that nobody has chosen deletes nothing that a group has not read.  While the oldest records are too old but unread, the
+  topic has no timer.  It goes on when a group moves or ends.
 - For a message that is published with `once`, `deduplication` remembers its place.  In the first version, a value does.
 """
 
@@ -27,9 +29,15 @@ from coord_core.machine.base.resources import OperationHandler, QueryHandler, St
 from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.timers import Timer, TimerRow
-from coord_core.machine.base.versions import VERSION_CUT_SEGMENT, VERSION_MISSED, VERSION_PUBLISHED_ONCE, VERSION_TOPIC_NUMBERS
+from coord_core.machine.base.versions import (
+    VERSION_CHOSEN_AGE,
+    VERSION_CUT_SEGMENT,
+    VERSION_MISSED,
+    VERSION_PUBLISHED_ONCE,
+    VERSION_TOPIC_NUMBERS,
+)
 from coord_core.machine.topics import consumer_groups
-from coord_core.machine.topics.consumer_groups import ConsumerGroup, ConsumerGroupRow, ConsumerGroups
+from coord_core.machine.topics.consumer_groups import ConsumerClaim, ConsumerGroup, ConsumerGroupRow, ConsumerGroups
 from coord_core.machine.topics.segments import SegmentRow, Segments
 from coord_core.machine.values.deduplication import PublishedOnce, decode_place, encode_place
 from coord_core.machine.values.values import Values
@@ -46,9 +54,11 @@ from coord_core.protocol.topics import (
     INLINE_BYTES_MAX,
     KEY_BYTES_MAX,
     LATEST,
+    LIMITS,
     ONCE_MS,
     PAYLOAD_BYTES_MAX,
     RECORD_BYTES,
+    RETENTION_AGE_MS_DEFAULT,
     RETENTION_AGE_MS_MIN,
     RETENTION_BYTES_MAX,
     RETENTION_RECORDS_MAX,
@@ -88,12 +98,15 @@ _ROW_BYTES, _SEGMENT_BYTES, _GROUP_BYTES = 64, 24, 32
 
 _DEFAULT_RETENTION = Retention()
 
+#: Reading the positions of this many groups takes as long as firing a timer.
+_GROUPS_PER_TIMER = 16
+
 #: A wildcard topic id, which matches whichever topic is at the path.
 _ANY_TOPIC = TopicNumber(0)
 
 
 class Topic(Named):
-    __slots__ = ("groups", "kept", "number", "timer")
+    __slots__ = ("groups", "is_age_chosen", "kept", "number", "timer")
 
     kind: ClassVar[str] = "topic"
 
@@ -101,7 +114,9 @@ class Topic(Named):
         self.number = number
         self.kept = kept
         self.groups: dict[str, ConsumerGroup] = {}
-        #: Fires when the oldest records may have exceeded the retention age.  None: no record can expire.
+        #: Whether the age was chosen.  It matters only for the default age: any other counts as chosen.
+        self.is_age_chosen = False
+        #: Fires when the oldest records may have exceeded the retention age.  None: no record can expire, or they are unread.
         self.timer: Timer | None = None
 
 
@@ -115,6 +130,7 @@ class TopicRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     segments: list[SegmentRow]
     groups: list[ConsumerGroupRow]
     timer: TimerRow | None
+    is_age_chosen: bool = False
 
 
 _decode = msgspec.msgpack.Decoder(list[TopicRow]).decode
@@ -184,16 +200,25 @@ class Topics:
         if topic is not None:
             return TopicCreated(topic.number, created=False)
         topic = self._create_topic(operation.path, operation.retention)
-        return topic if isinstance(topic, Failed) else TopicCreated(topic.number, created=True)
+        if isinstance(topic, Failed):
+            return topic
+        topic.is_age_chosen = operation.chooses_age
+        return TopicCreated(topic.number, created=True)
 
     def _configure(self, attachment: Attachment, request: RequestNumber, operation: TopicConfigure) -> Result:
         failure = _check_retention(operation.retention)
         if failure is not None:
             return failure
+        if not set(operation.only or ()).issubset(LIMITS):
+            return failures.invalid("only", f"can name only {', '.join(LIMITS)}")
         topic = self._require_topic(operation.path)
         if isinstance(topic, Failed):
             return topic
-        topic.kept.configure(operation.retention)
+        topic.kept.configure(operation.applied_to(topic.kept.retention))
+        if operation.only is None:
+            topic.is_age_chosen = False
+        elif "age_ms" in operation.only:
+            topic.is_age_chosen = True
         self._trim_old_records(topic)
         if self._entry.version >= VERSION_CUT_SEGMENT and topic.kept.cut():
             self._entry.effects.trimmed.append((topic.number, topic.kept.earliest))
@@ -226,6 +251,7 @@ class Topics:
             failure = self._remember_deduplication_id(operation, topic)
             if failure is not None:
                 return failure
+        topic.is_age_chosen |= operation.chooses_age
         record = self._add_record(topic, operation, size)
         self._apply_retention(operation.path, topic)
         if self._streams.by_name:
@@ -241,6 +267,7 @@ class Topics:
         topic = self._get_or_create(operation.path)
         if isinstance(topic, Failed):
             return topic
+        topic.is_age_chosen |= operation.chooses_age
         first = topic.kept.end
         for message, size in zip(operation.messages, sizes, strict=True):
             self._add_record(topic, message, size)
@@ -256,13 +283,13 @@ class Topics:
     def _add_record(self, topic: Topic, message: TopicPublish | Message, size: int) -> TopicRecord:
         """Give the message the next offset, and pass it on to be stored."""
         entry = self._entry
-        offset = topic.kept.append(size, entry.time_ms)
+        offset = topic.kept.append(size, entry.time_ms, is_ageing=topic.timer is not None)
         record = TopicRecord(offset, entry.index, entry.time_ms, message.payload, message.key, message.headers)
         entry.effects.records.append((topic.number, record))
         return record
 
     def _apply_retention(self, path: str, topic: Topic) -> None:
-        """Apply the retention after messages were added."""
+        """Apply the retention after messages were added or read."""
         self._trim_old_records(topic)
         if topic.timer is None:
             self._set_timer(path, topic)
@@ -324,7 +351,10 @@ class Topics:
         if isinstance(topic, Failed):
             return topic
         earliest = topic.kept.earliest if self._entry.version >= VERSION_MISSED else 0
-        return self._consumer_groups.commit(attachment, topic, operation, earliest)
+        result = self._consumer_groups.commit(attachment, topic, operation, earliest)
+        if topic.timer is None and self._keeps_unread(topic):
+            self._apply_retention(operation.path, topic)
+        return result
 
     def _claim_consumer_group(self, attachment: Attachment, request: RequestNumber, operation: TopicClaim) -> Result:
         topic = self._require_topic(operation.path, operation.topic)
@@ -335,10 +365,10 @@ class Topics:
             is_another = operation.topic not in (_ANY_TOPIC, topic.number)
             return _DONE if is_another else self._consumer_groups.release(attachment, topic, operation)
 
-        return self._apply_if_exists(operation.path, release)
+        return self._end_group_if_exists(operation.path, release)
 
     def _delete_group(self, attachment: Attachment, request: RequestNumber, operation: TopicGroupDelete) -> Result:
-        return self._apply_if_exists(operation.path, lambda topic: self._consumer_groups.delete(attachment, topic, operation))
+        return self._end_group_if_exists(operation.path, lambda topic: self._consumer_groups.delete(attachment, topic, operation))
 
     # --- topic lifecycle ----------------------------------------------------------------------------------------------------------
 
@@ -366,19 +396,52 @@ class Topics:
             return failures.refuse(errors.NotFound, f"the topic {path} was deleted and created again", path=path)
         return topic
 
-    def _apply_if_exists(self, path: str, change: Callable[[Topic], Result]) -> Result:
+    def _end_group_if_exists(self, path: str, end: Callable[[Topic], Result]) -> Result:
+        """End a group or its claim, if there is a topic."""
         topic = self._names.find(path, Topic)
         if topic is None:
             return _DONE
-        return topic if isinstance(topic, Failed) else change(topic)
+        if isinstance(topic, Failed):
+            return topic
+        result = end(topic)
+        self._resume_ageing(path, topic)
+        return result
+
+    def _end_claim(self, claim: ConsumerClaim) -> None:
+        topic = self._topic_at(claim.path)
+        self._consumer_groups.end(topic, claim)
+        self._resume_ageing(claim.path, topic)
+
+    # --- retention ----------------------------------------------------------------------------------------------------------------
+
+    def _keeps_unread(self, topic: Topic) -> bool:
+        if topic.is_age_chosen or self._entry.version < VERSION_CHOSEN_AGE:
+            return False
+        return topic.kept.retention.age_ms == RETENTION_AGE_MS_DEFAULT
 
     def _trim_old_records(self, topic: Topic) -> None:
-        if topic.kept.trim(self._entry.time_ms):
+        if topic.kept.trim(self._entry.time_ms, self._first_unread(topic)):
             self._entry.effects.trimmed.append((topic.number, topic.kept.earliest))
 
-    def _set_timer(self, path: str, topic: Topic) -> None:
+    def _first_unread(self, topic: Topic) -> int | None:
+        """Return the offset from which the age limit must spare the records.  None: it need not spare any."""
+        if not topic.groups or not self._keeps_unread(topic):
+            return None
         due_ms = topic.kept.expires_at_ms()
-        if due_ms is not None:
+        if due_ms is None or due_ms > self._entry.time_ms:
+            return None
+        return min(group.committed or 0 for group in topic.groups.values())
+
+    def _resume_ageing(self, path: str, topic: Topic) -> None:
+        """A group may have ended.  A timer checks the others, because one entry can end thousands of claims."""
+        due_ms = topic.kept.expires_at_ms()
+        if topic.timer is None and due_ms is not None:
+            topic.timer = self._timers.set(due_ms, partial(self._on_retention_timer, path, topic))
+
+    def _set_timer(self, path: str, topic: Topic) -> None:
+        """Call it after `_trim_old_records`.  Records that are too old then are unread, and need no timer."""
+        due_ms = topic.kept.expires_at_ms()
+        if due_ms is not None and due_ms > self._entry.time_ms:
             topic.timer = self._timers.set(due_ms, partial(self._on_retention_timer, path, topic))
 
     def _cancel_timer(self, topic: Topic) -> None:
@@ -391,6 +454,8 @@ class Topics:
         found = self._names.get_for_update(path)
         assert found is topic, "a topic's timer ends with the topic"
         topic.timer = None
+        if self._keeps_unread(topic):
+            self._timers.count_as(len(topic.groups) // _GROUPS_PER_TIMER)
         self._trim_old_records(topic)
         self._set_timer(path, topic)
 
@@ -398,7 +463,7 @@ class Topics:
 
     def attachments_ended(self, ended: Sequence[Attachment], answer: Failed) -> None:
         for claim in consumer_groups.claims_of(ended, self._consumer_groups):
-            self._consumer_groups.end(self._topic_at(claim.path), claim)
+            self._end_claim(claim)
 
     def load(self, attachment: Attachment) -> int:
         return self._consumer_groups.count(attachment)
@@ -408,7 +473,7 @@ class Topics:
 
     def free_some(self, attachment: Attachment) -> None:
         for claim in self._consumer_groups.some(attachment):
-            self._consumer_groups.end(self._topic_at(claim.path), claim)
+            self._end_claim(claim)
 
     def actor_left(self, attachment: Attachment, answer: Failed) -> None:
         """End the claims: they belong to the process.  Its commits stay."""
@@ -419,7 +484,7 @@ class Topics:
         for claim in self._consumer_groups.of_attachment(attachment):
             if claim.request == request:
                 attachment.window.settle(request, answer)
-                self._consumer_groups.end(self._topic_at(claim.path), claim)
+                self._end_claim(claim)
                 return True
         return False
 
@@ -450,13 +515,23 @@ class Topics:
                 topic.kept.state(),
                 consumer_groups.state(topic),
                 _timer_row(topic),
+                topic.is_age_chosen,
             )
             for path, topic in self.all()
         ]
 
     def row(self, path: str, topic: Topic) -> tuple[TopicRow, int]:
         kept = topic.kept
-        row = TopicRow(path, topic.number, kept.retention, kept.end, kept.rows(), consumer_groups.rows(topic), _timer_row(topic))
+        row = TopicRow(
+            path,
+            topic.number,
+            kept.retention,
+            kept.end,
+            kept.rows(),
+            consumer_groups.rows(topic),
+            _timer_row(topic),
+            topic.is_age_chosen,
+        )
         groups = sum(_GROUP_BYTES + len(name) for name in topic.groups)
         return row, _ROW_BYTES + len(path) + _SEGMENT_BYTES * len(kept) + groups
 
@@ -464,6 +539,7 @@ class Topics:
         found: list[TopicRow] = decode(_decode, rows)
         for row in found:
             topic = Topic(row.number, Segments(row.retention, row.end, row.segments))
+            topic.is_age_chosen = row.is_age_chosen
             for group in row.groups:
                 self._consumer_groups.restore(row.path, topic, group)
             if row.timer is not None:
@@ -504,9 +580,9 @@ class Topics:
         now_ms = self._entry.time_ms
         if topic is None:
             return TopicState(TopicNumber(0), 0, 0, 0, _DEFAULT_RETENTION, (), now_ms)
-        kept = topic.kept
+        kept, groups = topic.kept, consumer_groups.describe(topic)
         return TopicState(
-            topic.number, kept.earliest, kept.end, kept.bytes, kept.retention, consumer_groups.describe(topic), now_ms
+            topic.number, kept.earliest, kept.end, kept.bytes, kept.retention, groups, now_ms, self._keeps_unread(topic)
         )
 
     def _query_list(self, query: TopicList) -> TopicListing:

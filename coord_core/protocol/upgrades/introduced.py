@@ -280,6 +280,10 @@ PendingList path after
 PendingScan path after
 OutboxInfo path after
 Subscribe.kind = outbox
+TopicCreate chooses_age
+TopicConfigure only
+TopicPublish chooses_age
+TopicAppend chooses_age
 """
 
 INTRODUCED: Mapping[int, str] = {

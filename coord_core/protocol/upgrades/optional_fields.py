@@ -1,10 +1,14 @@
-"""The fields that only save work.  They are left out while the machine version lacks them, by the leader if its release can."""
+"""The fields that a request can do without.
+
+They are left out while the machine version lacks them, by the leader if its release can.
+"""
 
 from msgspec.structs import replace
 
 from coord_core.protocol.jobs import AcquireAll
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
+from coord_core.protocol.topics import TopicAppend, TopicCreate, TopicPublish
 from coord_core.protocol.unions import Call
 from coord_core.protocol.values import ValueSet
 
@@ -22,4 +26,6 @@ def without_optional_fields[T](record: T) -> T:
             return replace(record, called=(), in_order=False)
         case ValueSet():
             return replace(record, unless_exist=())
+        case TopicCreate() | TopicPublish() | TopicAppend():
+            return replace(record, chooses_age=False)
     return record

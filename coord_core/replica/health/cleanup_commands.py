@@ -116,7 +116,7 @@ def _lowers_retention(call: Call, topics: Topics) -> bool:
     if not isinstance(call.operation, TopicConfigure):
         return False
     present = topics.retention_of(call.operation.path)
-    return present is not None and _lowers_a_limit(present, call.operation.retention)
+    return present is not None and _lowers_a_limit(present, call.operation.applied_to(present))
 
 
 def _leaves_topic_unchanged(call: Call, topics: Topics) -> bool:
@@ -126,11 +126,12 @@ def _leaves_topic_unchanged(call: Call, topics: Topics) -> bool:
     present = topics.retention_of(operation.path)
     if isinstance(operation, TopicCreate):
         return present is not None  # `coord topic create --update` starts with it
-    return present is None or present == operation.retention  # a mistyped name gets `NotFound`, and a resent command its answer
+    # A mistyped name gets `NotFound`, and a resent command its answer.
+    return present is None or present == operation.applied_to(present)
 
 
 def _lowers_a_limit(old: Retention, new: Retention) -> bool:
-    """One limit is enough, because a client resets those that its caller leaves out."""
+    """One limit is enough: the change can free space."""
     return _is_lower(new.bytes, old.bytes) or _is_lower(new.records, old.records) or _is_lower(new.age_ms, old.age_ms)
 
 

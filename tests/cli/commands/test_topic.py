@@ -40,6 +40,7 @@ def test_topics_are_made_changed_listed_described_and_deleted(cluster: Dev) -> N
         topic(cluster, "publish", "/kept", str(number))
     described = json.loads(topic(cluster, "describe", "/kept", output="json").stdout)
     assert (described["messages"], described["earliest"], described["max_records"]) == (3, 2, 3)
+    assert (described["max_bytes"], described["max_age_s"], described["keeps_unread"]) == (10 * 1024**2, None, False)
     assert "max_records\t3" in topic(cluster, "describe", "/kept").stdout
     assert topic(cluster, "ls", "/kep", output="plain").stdout.split()[:4] == ["/kept", "3", "2", "5"]
     assert topic(cluster, "delete", "/kept").returncode == 0

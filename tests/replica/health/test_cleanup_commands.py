@@ -65,6 +65,7 @@ class Cluster:
         TopicCreate("/t", RETENTION),
         TopicConfigure("/t", Retention(MIB)),
         TopicConfigure("/t", Retention(records=5)),
+        TopicConfigure("/t", Retention(MIB), ("bytes",)),
         TopicConfigure("/t", Retention(age_ms=1_000)),
         ValueDelete("/v"),
         PURGE,

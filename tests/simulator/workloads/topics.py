@@ -1,10 +1,11 @@
-"""Clients that use topics: they publish, fetch from any offset, change limits, and delete topics.
+"""Clients that use topics: they publish, fetch from any offset, change limits, move a group, and delete topics.
 
 Payloads are unique.  `checkers.records` checks that all acknowledgements and fetches agree about each message.
 """
 
 import random
 from collections.abc import Callable
+from unittest.mock import patch
 
 from coord_core.client.session.session import Outcome
 from coord_core.errors import CoordError, OutcomeUnknown
@@ -12,14 +13,18 @@ from coord_core.protocol.results import Done
 from coord_core.protocol.topics import (
     EARLIEST,
     LATEST,
+    LIMITS,
+    Committed,
     Message,
     Published,
     Retention,
     TopicAppend,
+    TopicCommit,
     TopicConfigure,
     TopicDelete,
     TopicFetch,
     TopicFetched,
+    TopicGroupDelete,
     TopicPublish,
 )
 from tests.simulator.checkers.records import RecordChecks
@@ -27,6 +32,12 @@ from tests.simulator.client import ClientProcess
 from tests.simulator.simulator import Violation
 
 TOPICS = ("/topics/a", "/topics/b")
+AGE_MS = 3_000
+
+
+def short_default_age():
+    """Let AGE_MS stand for the default age, which spares unread messages unless it is chosen.  No run lasts for 7 days."""
+    return patch("coord_core.machine.topics.topics.RETENTION_AGE_MS_DEFAULT", AGE_MS)
 
 
 class TopicWorker:
@@ -45,12 +56,17 @@ class TopicWorker:
             return self._publish_batch(path, [f"{name}/{number}".encode() for number in range(self._rng.choice((1, 3, 20)))])
         if draw < 0.6:
             return self._publish(path, name.encode())
-        if draw < 0.93:
+        if draw < 0.85:
             return self._fetch(path)
+        if draw < 0.92:
+            return self._change(TopicCommit(path, "readers", self._rng.choice((0, 0, 3, 20)), seek=True))
+        if draw < 0.93:
+            return self._change(TopicGroupDelete(path, "readers"))
         if draw < 0.99:
-            retention = Retention(self._rng.choice((300, 2**20)), self._rng.choice((None, 1, 8)), self._rng.choice((None, 3_000)))
-            return self._configure_or_delete(TopicConfigure(path, retention))
-        return self._configure_or_delete(TopicDelete(path))
+            retention = Retention(self._rng.choice((300, 2**20)), self._rng.choice((None, 1, 8)), self._rng.choice((None, AGE_MS)))
+            only = self._rng.choice((None, tuple(self._rng.sample(LIMITS, self._rng.randint(1, 2)))))
+            return self._change(TopicConfigure(path, retention, only))
+        return self._change(TopicDelete(path))
 
     def _publish(self, path: str, payload: bytes) -> str:
         payload = payload.ljust(self._rng.choice((0, 0, 100)), b".")
@@ -88,7 +104,7 @@ class TopicWorker:
                     raise Violation(f"a publish of {len(payloads)} messages to {path} came back as {outcome}")
             self._done()
 
-        self._process.call(TopicAppend(path, tuple(map(Message, payloads))), then)
+        self._process.call(TopicAppend(path, tuple(map(Message, payloads)), chooses_age=len(payloads) == 1), then)
         return f"publish {len(payloads)} messages to {path}"
 
     def _fetch(self, path: str) -> str:
@@ -109,9 +125,9 @@ class TopicWorker:
         self._process.ask(query, then)
         return f"fetch {path} from {start}"
 
-    def _configure_or_delete(self, operation: TopicConfigure | TopicDelete) -> str:
+    def _change(self, operation: TopicConfigure | TopicCommit | TopicGroupDelete | TopicDelete) -> str:
         def then(outcome: Outcome) -> None:
-            if not isinstance(outcome, Done | CoordError):
+            if not isinstance(outcome, Done | Committed | CoordError):
                 raise Violation(f"{operation} came back as {outcome}")
             self._done()
 

@@ -48,6 +48,9 @@ class CoordHook(BaseHook):
     `coord_conn_id`: the connection.  Creating a hook neither reads the connection nor contacts the cluster.
     """
 
+    #: Whether the hook publishes only to the provider's own topics, whose age the provider chooses.
+    _owns_topics = False
+
     conn_name_attr = "coord_conn_id"
     default_conn_name = "coord_default"
     conn_type = "coord"
@@ -232,7 +235,12 @@ class CoordHook(BaseHook):
         Raises `StaleToken` if `fence` is no longer valid and `Unavailable` if the cluster does not answer: nothing was published.
         Raises `OutcomeUnknown` if the message may have been published: call again with the same `once`.
         """
-        return self.get_conn().topic(topic).publish(value, headers, key, once=once, fence=fence).offset
+        from coord_core.client.for_plugins import own_topic
+
+        handle = self.get_conn().topic(topic)
+        if self._owns_topics:
+            handle = own_topic(handle)
+        return handle.publish(value, headers, key, once=once, fence=fence).offset
 
     def read(self, topic: str, start: int, end: int | None = None) -> list[TopicMessage]:
         """Return the messages of a topic from offset `start` up to, not including, `end`.  Without `end`: the message at `start`.

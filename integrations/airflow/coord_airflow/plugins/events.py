@@ -115,6 +115,7 @@ class _Outbox:
         self._is_abandoned = True
 
     def _publish(self, hook: CoordHook, topic: str) -> None:
+        hook._owns_topics = True
         while (event := self._events.get()) is not None:
             try:
                 hook.publish(topic, json.dumps(event).encode(), key=event["dag_id"])

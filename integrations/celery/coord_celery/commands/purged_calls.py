@@ -32,6 +32,7 @@ from coord_celery.watching.reports.outcomes import Batch
 from coord_celery.workflows import calls as workflow_calls
 from coord_celery.workflows import failures, pending
 from coord_core import Client, errors
+from coord_core.client.for_plugins import own_topic
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.parking import Delivery
 from coord_core.protocol.pending import ListedCall
@@ -205,7 +206,7 @@ class Purger:
             return
         events = (_event_of(request) for request in revoked if sends_events(self._app, request.task))
         for batch in in_batches(map(encode, events)):
-            self._client.topic(self._events.topic).publish_all(batch)
+            own_topic(self._client.topic(self._events.topic)).publish_all(batch)
 
     def _store_outcomes(self, revoked: Sequence[Context]) -> None:
         """Without this, a periodic task would be shown as waiting until its next run."""

@@ -25,6 +25,7 @@ from coord_celery.cluster.link import AppLink, ProcessConnection, Role
 from coord_celery.events.details import DUPLICATE, LOGGED, LOGS_TOPIC, SENT, SENT_TOPIC, Details
 from coord_celery.events.records import Event, encode, identify, in_batches
 from coord_core import errors
+from coord_core.client.for_plugins import own_topic
 from coord_core.system import forks
 from coord_core.system.greenlets import RLock, SimpleQueue, Thread, start_thread
 
@@ -160,7 +161,7 @@ class Calls:
             if (connection := link.open_connection) is None or (is_last and link.role is Role.POOL_PROCESS):
                 continue
             try:
-                topic = connection.client().topic(connection.settings.events_topic + suffix)
+                topic = own_topic(connection.client().topic(connection.settings.events_topic + suffix))
                 if suffix and connection not in self._has_topic[suffix]:
                     topic.create(max_bytes=SENT_BYTES, max_age=SENT_AGE_S)
                     self._has_topic[suffix].add(connection)

@@ -24,7 +24,7 @@ from coord_celery.events.handlers import Handler, HandlerGroup, registered
 from coord_celery.events.records import cut, decode
 from coord_celery.events.settings import EventsSettings
 from coord_core import Client, Subscription, TopicMessage, errors
-from coord_core.client.for_plugins import From, commit_without_rewind, parse_start
+from coord_core.client.for_plugins import From, commit_without_rewind, own_topic, parse_start
 
 logger = logging.getLogger("coord.celery")
 
@@ -116,7 +116,7 @@ class _GroupConsumer:
         self._start = group.start
         self._restart = restart
         self._topic = client.topic(topic)
-        self._dead_letters = client.topic(dead_letters_of(topic, group.name))
+        self._dead_letters = own_topic(client.topic(dead_letters_of(topic, group.name)))
         #: The id that the topic had when this consumer group last started; 0 if there was no topic.  A recreated topic has a new
         #: id.  See `_subscribe`.
         self._last_topic = client.value(f"{topic}/start/{group.name}")

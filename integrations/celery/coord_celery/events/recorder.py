@@ -30,6 +30,7 @@ from coord_celery.messages.copies import is_redelivered
 from coord_celery.messages.headers import ENTRY_HEADER, SENT_HEADER, WINDOW_HEADER, Reservation, Ticket
 from coord_celery.messages.stamps import call_in
 from coord_core import AsyncClient, OutgoingMessage, errors
+from coord_core.client.for_plugins import own_topic
 from coord_core.system.greenlets import Hub, Thread, current_hub, start_thread
 from coord_core.system.thread_loop import new_loop
 from coord_core.text import plural
@@ -62,7 +63,7 @@ class Recorder:
         self._holds_acks = settings.sync
         self._buffer = Buffer(settings.buffer)
         self._client = AsyncClient(url, label=hostname)
-        self._topic = self._client.topic(settings.topic)
+        self._topic = own_topic(self._client.topic(settings.topic))
         self._hostname, self._worker_id = hostname, worker_id
         #: A forked child has a copy of this object, but not the thread.
         self._pid = os.getpid()

@@ -16,6 +16,7 @@ from coord_celery.running.decide import requeue
 from coord_celery.running.runner import own_run
 from coord_celery.tasks.own import OwnTask
 from coord_core import errors
+from coord_core.client.for_plugins import own_topic
 
 logger = logging.getLogger("coord.celery")
 
@@ -35,7 +36,7 @@ def store_events(self: OwnTask, packed: str) -> None:
         logger.error("%d events of another worker are dropped, because this worker has no %s", len(records), setting)
         return
     try:
-        topic = link.client().topic(link.settings.events_topic)
+        topic = own_topic(link.client().topic(link.settings.events_topic))
         for batch in in_batches(records):
             topic.publish_all(batch)
     except (*OUTAGE_ERRORS, errors.LimitExceeded) as error:

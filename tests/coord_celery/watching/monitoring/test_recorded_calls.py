@@ -61,6 +61,7 @@ def test_publisher_leaks_no_files_and_records_the_last_duplicates_at_its_exit(cl
         topics = client.topic("/events/sent"), client.topic("/events")
         (sent,), duplicates = ([json.loads(each.payload) for each in topic.read("earliest", 100)] for topic in topics)
         assert topics[0].info().retention != topics[1].info().retention
+        assert not any(topic.info().keeps_unread for topic in topics)
     assert (sent["uuids"], sent["queue"], sum(each["count"] for each in duplicates)) == ([duplicates[0]["uuid"]], "celery", 22)
 
 
