@@ -50,10 +50,9 @@ def log_as_node(settings: Settings) -> None:
 
 
 def log_as_command(settings: Settings) -> None:
-    """Set up logging for all other commands: only errors and a wrong --from; -v and -vv add the client's messages."""
+    """Set up logging for all other commands: only errors; -v and -vv add the client's messages."""
     levels = (logging.ERROR, logging.INFO, logging.DEBUG)
     _configure_logging(logging.Formatter("coord: %(message)s"), levels[min(settings.verbose, 2)])
-    logging.getLogger("coord.client.start").setLevel(logging.ERROR if settings.quiet else logging.WARNING)
 
 
 def _configure_logging(formatter: logging.Formatter, level: int) -> None:

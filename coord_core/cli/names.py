@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 COMPLETE_SECONDS_MAX = 0.4
 #: Maximum number of completions.
 COMPLETIONS_MAX = 100
+#: An age of so many seconds, 31 years, is probably a Unix time.
+_AGE_S_MAX = 1e9
 
 
 class ResourceName(click.ParamType[str]):
@@ -96,9 +98,15 @@ class TopicPosition(click.ParamType["From"]):
         if text.isdecimal():
             return int(text)
         try:
-            return timedelta(seconds=parse_duration(text))
+            age_s = parse_duration(text)
         except ValueError:
             pass
+        else:
+            if age_s >= _AGE_S_MAX:
+                self.fail(
+                    f"{text!r} is an age that looks like a Unix time; write a time as 2026-01-31T12:00, or earliest", param, ctx
+                )
+            return timedelta(seconds=age_s)
         try:
             return datetime.fromisoformat(text)
         except ValueError:

@@ -100,8 +100,7 @@ def subscribe(
     Signals are passed on to COMMAND.  After SIGTERM, SIGINT, SIGHUP or SIGQUIT no other message is processed, and the exit code
     is 128 + the signal's number.
     """
-    begin = from_ if from_ is not None else "latest" if group is None else "earliest"
-    options = SubscribeOptions(settings, name, group, begin, retries, backoff, on_error == "skip", limit, command)
+    options = SubscribeOptions(settings, name, group, from_, retries, backoff, on_error == "skip", limit, command)
     with guard_of_many(command[0]) as guard:
         return asyncio.run(_run_subscriber(options, guard))
 
@@ -113,7 +112,7 @@ class SubscribeOptions:
     settings: Settings
     path: str
     group: str | None
-    from_: From
+    from_: From | None
     retries: int
     #: Seconds before the first retry.
     backoff: float

@@ -60,6 +60,8 @@ class OwnClaim(NamedTuple):
     #: Whether the client was the group's consumer already before its last `claim` call. If so, interrupting that call does not
     #: release the group.
     is_repeated: bool
+    #: Whether the claim has ended without a release.  Then the client commits nothing until it has claimed the group again.
+    is_lost: bool = False
 
 
 class Role(Protocol):
@@ -118,8 +120,6 @@ class Core:
         #: The consumer groups of which this client is the exclusive consumer, as far as it knows. The key is the path and the group
         #: name.
         self.claimed: dict[tuple[str, str], OwnClaim] = {}
-        # Those of them that have ended with an earlier session.
-        self._lost_claims: set[OwnClaim] = set()
         #: The consumer groups for which a commit may still take effect, although its caller has left.  See `claimed` for the form.
         self.unconfirmed_commits: set[tuple[str, str]] = set()
         #: Maps a path and a consumer group name to the state that this client's consumers of that group share.
@@ -177,7 +177,7 @@ class Core:
         driver = self.driver()
         held = [("grant", path) for path, _ in driver.session.holders()]
         held += [("candidate", path) for path in driver.session.elections()]
-        held += [("consumer", path) for (path, _), claim in self.claimed.items() if claim not in self._lost_claims]
+        held += [("consumer", path) for (path, _), claim in self.claimed.items() if not claim.is_lost]
         lost = self.registrations.names() + [f"{what} of {path.removeprefix(self._url.namespace)}" for what, path in held]
         if not lost and driver.has_subscriptions:
             lost.append("an open subscription, watch or bus")
@@ -320,10 +320,15 @@ class Core:
     def holds_anything(self) -> bool:
         """Return whether the session has a grant or a consumer group.  A detached session may have some from earlier processes."""
         session = None if self._driver is None else self._driver.session
-        return session is not None and session.session_id is not None and bool(session.holders() or self.claimed or self._detached)
+        if session is None or session.session_id is None:
+            return False
+        return bool(session.holders() or self._is_consumer() or self._detached)
+
+    def _is_consumer(self) -> bool:
+        return any(not claim.is_lost for claim in self.claimed.values())
 
     def _holds_more_than_grants(self) -> bool:
-        return not self._lost_claims.issuperset(self.claimed.values()) or any(role._is_held() for role in self.roles)
+        return self._is_consumer() or any(role._is_held() for role in self.roles)
 
     def close_when_idle(self) -> None:
         """Close in the background, as soon as the session is not in use.  The garbage collector calls this, on any thread."""
@@ -516,7 +521,7 @@ class Core:
     def _notify_state_change(self, change: StateChange) -> None:
         if change.state is SessionState.LOST:
             self.reads_writes.clear()
-            self._lost_claims = set(self.claimed.values())
+            self.claimed.update({key: claim._replace(is_lost=True) for key, claim in self.claimed.items()})
             if self._driver is not None:
                 self._driver.work.discard_lost()
         for listener in self.session._state_listeners():

@@ -179,6 +179,8 @@ class TopicCommit(OperationStruct, frozen=True, tag=34):
     #: The number of messages between the last commit and `offset` that were deleted before the consumer got them.  None: unknown,
     #: so all deleted messages count.
     missed: int | None = None
+    #: The token of the caller's claim.  If that claim has ended, the request fails with `NotHolder`.  0: the caller has none.
+    token: int = 0
 
 
 class TopicClaim(OperationStruct, frozen=True, tag=35):
@@ -196,12 +198,14 @@ class TopicClaim(OperationStruct, frozen=True, tag=35):
 
 
 class TopicRelease(OperationStruct, frozen=True, tag=36):
-    """Release the claim of a group.  Answers `Done`, also if this attachment has none."""
+    """Release the claim of a group.  Answers `Done`; without a `token`, also if this attachment has none."""
 
     path: str
     group: str
     #: Release only if the topic at this path has this number.  0: any.
     topic: TopicNumber = TopicNumber(0)
+    #: The token of the caller's claim.  If that claim has ended before, the answer is `NotHolder`.
+    token: int = 0
 
 
 class TopicGroupDelete(OperationStruct, frozen=True, tag=37):

@@ -104,6 +104,13 @@ async def test_trigger_searches_a_recreated_topic_from_its_first_message(client:
     assert (await anext(aiter(trigger.run()))).payload["offset"] == 0
 
 
+async def test_trigger_whose_start_is_beyond_the_end_searches_the_whole_topic(client: coord_core.Client):
+    await asyncio.to_thread(client.topic("/orders").publish, b"")
+    arguments = {"group": None, "key": None, "contains": None, "coord_conn_id": "coord_default"}
+    trigger = TopicTrigger(topic="/orders", start=5, deadline=time.time() + 60, **arguments)
+    assert (await anext(aiter(trigger.run()))).payload["offset"] == 0
+
+
 async def test_trigger_waits_for_as_long_as_the_group_has_another_consumer(client: coord_core.Client):
     """No worker could continue earlier.  Messages that the other consumer has processed do not count."""
 

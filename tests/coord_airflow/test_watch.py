@@ -62,6 +62,29 @@ def test_message_range_is_redelivered_until_airflow_has_stored_its_event(client:
     assert asyncio.run(watch()) == [(0, 3, 0), (0, 5, 0), (5, 7, 5)]
 
 
+@pytest.mark.parametrize(("sought", "committed"), [(1, 3), (0, 0)])
+async def test_stored_range_is_committed_after_a_loss_unless_the_group_was_moved(client: coord_core.Client, sought, committed):
+    topic = client.topic("/orders")
+
+    def take_over_and_leave():
+        topic.claim("etl", takeover=True)
+        topic.seek("etl", sought)
+        topic.release("etl")
+
+    await asyncio.to_thread(topic.publish_all, [coord_core.OutgoingMessage(b"")] * 3)
+    await asyncio.to_thread(topic.seek, "etl", 1)
+    producer = TopicEventTrigger.create_shared_stream_producer({"topic": "/orders", "group": "etl"})
+    stream = producer.open_stream()
+    _, end = await anext(stream)
+    await asyncio.to_thread(take_over_and_leave)
+    await producer.advance([AdvanceItem(end, STORED)])
+    (group,) = (await asyncio.to_thread(topic.info)).groups
+    assert (group.committed, group.owner) == (committed, None)
+    await asyncio.to_thread(topic.publish, b"")
+    assert (await anext(stream))[0]["start"] == committed
+    await producer.aclose()
+
+
 def test_watchers_share_a_stream_only_if_all_their_arguments_are_the_same():
     changes = [{}, {}, {"topic": "/other"}, {"group": "other"}, {"coord_conn_id": "other"}, {"election": "/leader"}]
     first, *others = (TopicEventTrigger(**{"topic": "/orders", "group": "etl"} | each).shared_stream_key() for each in changes)

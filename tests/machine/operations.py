@@ -341,7 +341,12 @@ def _topic_delete(it: Everything) -> GeneratedRequest:
 def _topic_commit(it: Everything) -> GeneratedRequest:
     offset, seeks = it.random.choice((0, 0, 1, 5, 20)), it.random.random() < 0.3
     missed = it.random.choice((None, None, 0, 3))
-    return it.anyone(), TopicCommit(it.path("topic"), _consumer_group_name(it), offset, seeks, _topic_number(it), missed)
+    commit = TopicCommit(it.path("topic"), _consumer_group_name(it), offset, seeks, _topic_number(it), missed, _claim_token(it))
+    return it.anyone(), commit
+
+
+def _claim_token(it: Everything) -> int:
+    return it.random.choice((0, 0, 0, 0, 2))
 
 
 def _topic_claim(it: Everything) -> GeneratedRequest:
@@ -352,7 +357,7 @@ def _topic_claim(it: Everything) -> GeneratedRequest:
 
 def _topic_release(it: Everything) -> GeneratedRequest:
     claimed = it.last(TopicClaim)
-    return claimed.process, TopicRelease(claimed.operation.path, claimed.operation.group, _topic_number(it))
+    return claimed.process, TopicRelease(claimed.operation.path, claimed.operation.group, _topic_number(it), _claim_token(it))
 
 
 def _topic_group_delete(it: Everything) -> GeneratedRequest:

@@ -115,7 +115,7 @@ def result(work: Blocking[AsyncScheduledWork], timeout: Seconds | None) -> Any:
 
 
 def on_message(
-    topic: Blocking[AsyncDistributedTopic], listener: Listener[TopicMessage], from_: From, *, group: str | None
+    topic: Blocking[AsyncDistributedTopic], listener: Listener[TopicMessage], from_: From | None, *, group: str | None
 ) -> Callable[[], None]:
     return topic._client.acquire(
         lambda: topic._inner.on_message(listener, from_, group=group),

@@ -51,7 +51,7 @@ class Subscription[M](Iterator[M]):
 
         It marks the message before as processed, as iteration does. After a timeout, the
         subscription stays open and loses no message. None does not mean that there are no
-        messages: the cluster may be down, or another process may be the group's consumer.
+        messages: the cluster may be down, or the group may have another consumer.
 
         Args:
             timeout: Seconds to wait. None: no limit. 0: return only a message that has
@@ -67,10 +67,11 @@ class Subscription[M](Iterator[M]):
     def start(self) -> None:
         """Subscribe now, instead of with the first message that you ask for.
 
-        From then on ATOMIC publishes wait for this subscription, unless it has found that another
-        process is the group's consumer.
+        From then on ATOMIC publishes wait for this subscription, unless it has found that the group
+        has another consumer.
 
         Raises:
+            InvalidRequest: The start is an offset beyond the topic's end.
             CoordError: As every call does.
         """
         self._client.run(self._inner.start)
@@ -108,7 +109,7 @@ class Subscription[M](Iterator[M]):
             raise
 
     def is_consumer_locally(self) -> bool:
-        """Return whether this process is the group's consumer, as far as it knows.
+        """Return whether this subscription is the group's consumer, as far as it knows.
 
         Always true without a group.
         """
@@ -127,10 +128,16 @@ class Subscription[M](Iterator[M]):
         self._client.end(self._inner.aclose)
 
     def __enter__(self) -> Subscription[M]:
-        entering(self).start(self._client.send, self._inner.aclose)
-        if self._inner._has_moving_start:
-            with suppress(CoordError):  # the client is closed, or cannot be used here: reading reports that
+        hold = entering(self)
+        hold.start(self._client.send, self._inner.aclose)
+        if self._inner._has_open_start:
+            try:
                 self._client.run(self._inner._fix_start)
+            except SessionClosed:
+                pass  # reading ends at once
+            except CoordError:
+                hold.forget()
+                raise
         return self
 
     @always_released

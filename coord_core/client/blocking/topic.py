@@ -31,7 +31,7 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
 
         topic = client.topic("/orders")
         topic.publish(b"new order", key="4711")
-        with topic.subscribe("earliest", group="billing") as orders:
+        with topic.subscribe(group="billing") as orders:
             for order in orders:
                 print(order.offset, order.payload)
                 break
@@ -190,11 +190,11 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
         """
         return self._client.run(lambda: self._inner.read(from_, limit))
 
-    def subscribe(self, from_: From = "latest", *, group: str | None = None, commit: bool = True) -> Subscription[TopicMessage]:
+    def subscribe(self, from_: From | None = None, *, group: str | None = None, commit: bool = True) -> Subscription[TopicMessage]:
         """Iterate over messages, including those that are published later.
 
             client.topic("/orders").publish(b"new order")
-            with client.topic("/orders").subscribe("earliest", group="billing") as orders:
+            with client.topic("/orders").subscribe(group="billing") as orders:
                 for order in orders:
                     print(order.payload)
                     break
@@ -204,13 +204,18 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
         again.
 
         Args:
-            from_: Where to start, as for `read`. "latest" starts when you enter the
-                subscription's block, call `start()` or ask for the first message. Entering
-                does not count for a group, or if it logs that the cluster did not answer.
-            group: Read as the one consumer of this group, waiting until no other process is.
+            from_: Where to start, as for `read`. Default: "earliest" for a group, otherwise
+                "latest". "latest" and an age count from when you enter the subscription's
+                block, call `start()` or ask for the first message.
+            group: Read as the one consumer of this group, waiting until it has no other.
                 `from_` counts only if the group is new; the cluster stores its start before the
                 first message is returned.
             commit: Commit processed messages from time to time. False: call `commit` yourself.
+
+        Raises:
+            Unavailable: By entering the block at "latest" or a time, if the cluster did not
+                answer; try again.
+            InvalidRequest: By entering or reading, if the offset is beyond the topic's end.
         """
         return Subscription(self._client, self._inner.subscribe(from_, group=group, commit=commit))
 
@@ -218,7 +223,7 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
         return self.subscribe()
 
     def on_message(
-        self, listener: Listener[TopicMessage], from_: From = "latest", *, group: str | None = None
+        self, listener: Listener[TopicMessage], from_: From | None = None, *, group: str | None = None
     ) -> Callable[[], None]:
         """Call `listener(message)` for messages, one after the other.
 
@@ -233,9 +238,10 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
 
         Args:
             listener: Function or coroutine function. A plain function runs on the client's
-                callback thread. If it raises, the exception is logged, and the message counts
-                as processed.
-            from_: Where to start, as for `read`.
+                callback thread. If it raises, the exception is logged. With a group, it gets
+                the message again after a pause of up to 5 seconds, and later messages wait.
+                Without one, it continues with the next message.
+            from_: Where to start, as for `subscribe`.
             group: Read as the one consumer of this group, as for `subscribe`.
 
         Returns:
@@ -253,7 +259,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
             offset: The last message that was processed, or the offset of the *next* message.
 
         Raises:
-            NotHolder: Another process is the group's consumer.
+            NotHolder: Another process is the group's consumer, or this client has lost the
+                group and has not claimed it again.
             NotFound: There is no such topic, or it was deleted and created again since the
                 message was read.
             InvalidRequest: The offset is behind the end of the topic.
@@ -262,6 +269,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
 
     def seek(self, group: str, to: From | TopicMessage) -> int:
         """Let a group continue from another place, forward or back; return the offset.
+
+        If a subscription of this client is the group's consumer, it continues there.
 
         Args:
             group: Name of the consumer group.
@@ -293,8 +302,7 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
 
         Args:
             group: Name of the consumer group.
-            takeover: Replace the current consumer. It can commit again while the group has no
-                consumer, so stop it before you rewind the group with `seek`.
+            takeover: Replace the current consumer, which cannot commit any more.
             from_: Where a new group starts, as for `read`. The cluster stores it, so that the
                 next consumer continues there. None: commit the start yourself.
 

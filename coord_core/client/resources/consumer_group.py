@@ -5,19 +5,20 @@ Rules:
   are published after this one has ended and before the next one starts.
 - Every change names the topic's number, so that it does not change a later topic of the same path: offsets of the two have nothing
   to do with each other.
+- A client that has lost the group commits nothing until it has claimed the group again.  It would skip messages after a `seek`.
 """
 
 import asyncio
 import contextlib
-import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coord_core.client.core import Core, OwnClaim
 from coord_core.client.runtime.driver import ReleaseOf
 from coord_core.errors import (
     CoordError,
     NotFound,
+    NotHolder,
     OutcomeUnknown,
     RetryableError,
     SessionExpired,
@@ -37,6 +38,9 @@ from coord_core.protocol.topics import (
 )
 from coord_core.protocol.unions import Operation
 from coord_core.types import TopicNumber
+
+if TYPE_CHECKING:
+    from coord_core.client.resources.consuming import Consumer
 
 type _Change = TopicClaim | TopicCommit | TopicRelease
 
@@ -66,7 +70,7 @@ class Claim(NamedTuple):
 class Sharing:
     """The state that several consumers of one client share for one group.
 
-    For the cluster they are one process, which claims the group once. The last of them releases it.
+    For the cluster they are one process, so the client itself lets only one of them have the group.
     """
 
     def __init__(self, watching_commit: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext) -> None:
@@ -74,7 +78,8 @@ class Sharing:
         self.watching_commit = watching_commit
         #: This lock is held while a consumer acquires the group, or commits and releases it.
         self.turn = asyncio.Lock()
-        self.consumers: weakref.WeakSet[Any] = weakref.WeakSet()
+        #: Returns the consumer that has acquired the group last.
+        self.consumer: Callable[[], Consumer[Any] | None] = lambda: None
 
 
 def release_of(former: OwnClaim | None, release: Operation) -> ReleaseOf:
@@ -114,7 +119,7 @@ class ConsumerGroup:
         operation = TopicClaim(self._full_path, self._name, self._owner, takeover, topic)
         result = await self._apply_change(operation, release_of(self._claimed.get(self._key), release))
         if isinstance(result, ClaimRefused):
-            self._claimed.pop(self._key, None)
+            self._note_loss()
             return None
         assert isinstance(result, Claimed)
         own = record_claim(self._claimed, self._key, result)
@@ -123,14 +128,13 @@ class ConsumerGroup:
         session = self._client.driver().session
         claimed_by = session.attachment_id
         try:
-            committed = await self.commit(origin.offset)
-            if session.attachment_id != claimed_by:
-                raise SessionExpired("the session was lost, and the claim with it: claim the group again")
-            return Claim(result.token, committed)
-        except BaseException:
+            return Claim(result.token, await self.commit(origin.offset))
+        except BaseException as error:
             if not own.is_repeated:
                 with contextlib.suppress(CoordError):  # the session has ended, which has released the group
                     self._client.driver().submit_and_forget(release)
+            if isinstance(error, NotHolder) and session.attachment_id != claimed_by:
+                raise SessionExpired("the session was lost, and the claim with it: claim the group again") from None
             raise
 
     async def stand_by(self, origin: Position) -> Position | None:
@@ -152,15 +156,42 @@ class ConsumerGroup:
             return None
         return Position(state.topic, claim.committed)
 
-    async def commit(self, offset: int, *, seek: bool = False, topic: TopicNumber = ANY, missed: int | None = None) -> int:
-        """Set the position.
+    @property
+    def token(self) -> int:
+        """The token of the client's claim; 0: it has none."""
+        own = self._claimed.get(self._key)
+        return 0 if own is None else own.token
 
-        `topic`: the number of the topic that the offset belongs to; by default the one that was claimed. `missed`: as in
+    @property
+    def _is_lost(self) -> bool:
+        own = self._claimed.get(self._key)
+        if own is None:
+            return False
+        return own.is_lost or not self._client.driver().is_leased()
+
+    async def seek(self, offset: int, topic: TopicNumber = ANY) -> int:
+        """Set the position, and let this client's consumer continue there.  `topic`: as for `commit`."""
+        if not self._is_lost:
+            topic = topic or self._claimed_topic()
+        sharing = self.sharing
+        async with sharing.turn:
+            if consumer := sharing.consumer():
+                consumer._rewind()
+            result: Committed = await self._apply_change(TopicCommit(self._full_path, self._name, offset, True, topic))
+        return result.offset
+
+    async def commit(self, offset: int, *, topic: TopicNumber = ANY, missed: int | None = None, token: int = 0) -> int:
+        """Move the position forward.
+
+        `topic` and `token`: of the claim under which the messages were read; by default of the client's last one. `missed`: as in
         `TopicCommit`.
         """
+        if self._is_lost or token not in (0, self.token):
+            advice = "subscribe or claim it again, and read from its position"
+            raise NotHolder(f"this process has lost the group {self._name}: {advice}", group=self._name)
         topic = topic or self._claimed_topic()
         follows_unconfirmed = self._key in self._client.unconfirmed_commits
-        result = await self._apply_change(TopicCommit(self._full_path, self._name, offset, seek, topic, missed))
+        result = await self._apply_change(TopicCommit(self._full_path, self._name, offset, False, topic, missed, self.token))
         assert isinstance(result, Committed)
         if follows_unconfirmed:
             self._client.unconfirmed_commits.discard(self._key)
@@ -188,13 +219,23 @@ class ConsumerGroup:
         own = self._claimed.get(self._key)
         if only_new and own is not None and own.is_repeated:
             return
-        topic = self._claimed_topic()
-        self._claimed.pop(self._key, None)
-        with contextlib.suppress(NotFound):
-            await self._apply_change(TopicRelease(self._full_path, self._name, topic))
+        try:
+            await self._apply_change(TopicRelease(self._full_path, self._name, self._claimed_topic(), self.token))
+        except NotHolder:
+            self._note_loss()
+            return
+        except NotFound:
+            pass
+        if own is not None and self._claimed.get(self._key) is own and not own.is_lost:
+            del self._claimed[self._key]
 
     async def forget(self) -> None:
         await self._client.driver().run(TopicGroupDelete(self._full_path, self._name), self._full_path)
+        self._claimed.pop(self._key, None)
+
+    def _note_loss(self) -> None:
+        if own := self._claimed.get(self._key):
+            self._claimed[self._key] = own._replace(is_lost=True)
 
     def _claimed_topic(self) -> TopicNumber:
         own = self._claimed.get(self._key)

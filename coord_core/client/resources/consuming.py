@@ -15,6 +15,7 @@ It never waits for a publisher either, so a consumer that its user has dropped i
 import asyncio
 import contextlib
 import logging
+import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from datetime import timedelta
@@ -50,9 +51,6 @@ if TYPE_CHECKING:
     from coord_core.client.runtime.driver import Driver
 
 logger = logging.getLogger("coord.client")
-#: For mistakes in a subscription's start.  The command line shows these, although it hides the client's other warnings.
-start_logger = logging.getLogger("coord.client.start")
-
 
 #: The first and the longest poll interval while there are too many subscribers.
 POLL_S_MIN, POLL_S_MAX = 0.02, 0.5
@@ -106,7 +104,7 @@ class Source[M](Protocol):
     def driver(self) -> Driver: ...
 
     async def locate(self, start: int, ago_ms: int | None) -> Position:
-        """Return the position that an offset or an age stands for now."""
+        """Return the position that an offset or an age stands for now.  Raises `InvalidRequest` if there is none."""
 
     async def claim(self, origin: Position) -> Position | None:
         """Become the group's consumer; return its position, which the cluster has stored. None: another process is the consumer.
@@ -155,8 +153,8 @@ class Consumer[M](AsyncIterator[M]):
         # While `_ago_ms` is not None, the start is a time whose offset is not known yet: see `_locate_start`.
         self._start, self._ago_ms = parse_start(from_)
         self._is_from_latest = self._start == LATEST
-        # The offset that `from_` names, until it was compared with the topic's end; otherwise at most 0.
-        self._unchecked_start = self._start if self._ago_ms is None else 0
+        # Whether `from_` is an offset that was not compared with the topic's end yet.
+        self._is_start_unchecked = self._start > 0
         self._is_group = source.is_group
         self._commits = commit and self._is_group
         self._buffer: deque[tuple[int, M]] = deque()
@@ -172,6 +170,8 @@ class Consumer[M](AsyncIterator[M]):
         self._has_failed_commit = False
         # Whether this consumer has dropped its claim only to get the group's position again.  The cluster still has the claim.
         self._is_rewinding = False
+        # Whether this consumer has logged that it waits for another one of its client.
+        self._has_warned_of_rival = False
         # The group's position, as of this consumer's claim or last commit.
         self._committed_offset = 0
         # The offset after the last processed message, if it is not committed yet.
@@ -227,6 +227,14 @@ class Consumer[M](AsyncIterator[M]):
     def _must_release(self) -> bool:
         return self._is_group and (self._is_consumer or self._is_rewinding)
 
+    @property
+    def _has_rival(self) -> bool:
+        """Whether another consumer of this client has the group."""
+        rival = self._source.sharing.consumer()
+        if rival is None or rival is self:
+            return False
+        return rival._must_release and rival._claimed_by == self._source.driver().session.attachment_id
+
     def __aiter__(self) -> Consumer[M]:
         return self
 
@@ -262,7 +270,7 @@ class Consumer[M](AsyncIterator[M]):
 
         It marks the message before as processed, as iteration does. After a timeout, the
         subscription stays open and loses no message. None does not mean that there are no
-        messages: the cluster may be down, or another process may be the group's consumer.
+        messages: the cluster may be down, or the group may have another consumer.
 
         Args:
             timeout: Seconds to wait. None: no limit. 0: return only a message that has
@@ -379,10 +387,20 @@ class Consumer[M](AsyncIterator[M]):
         return () if self._feed is None else self._feed.blocked
 
     def _take_back(self, message: M) -> None:
-        """Requeue a message that an interrupted caller did not receive (for the blocking client)."""
+        """Requeue a message that an interrupted caller did not receive, or that was not processed."""
         if self._current_message is not None and self._current_message[1] is message:
             self._buffer.appendleft(self._current_message)
             self._current_message = None
+
+    async def _repeat_after(self, message: M, pause_s: float) -> None:
+        """Requeue a message for which the listener has raised, and wait."""
+        self._take_back(message)
+        if self._closed:
+            return
+        await asyncio.sleep(pause_s)
+        if self._buffer:
+            # Let the next read commit the messages before it.  That also finds out whether this is still the group's consumer.
+            self._processed_offset, self._commit_at_s = self._buffer[0][0], 0.0
 
     async def commit(self) -> None:
         """Mark the last message as processed, and commit it now instead of with the next ones.
@@ -441,7 +459,7 @@ class Consumer[M](AsyncIterator[M]):
         self._lost = None
 
     def is_consumer_locally(self) -> bool:
-        """Return whether this process is the group's consumer, as far as it knows.
+        """Return whether this subscription is the group's consumer, as far as it knows.
 
         Always true without a group.
         """
@@ -453,10 +471,11 @@ class Consumer[M](AsyncIterator[M]):
     async def start(self) -> None:
         """Subscribe now, instead of with the first message that you ask for.
 
-        From then on ATOMIC publishes wait for this subscription, unless it has found that another
-        process is the group's consumer.
+        From then on ATOMIC publishes wait for this subscription, unless it has found that the group
+        has another consumer.
 
         Raises:
+            InvalidRequest: The start is an offset beyond the topic's end.
             CoordError: As every call does.
         """
         if self._step is not None:
@@ -471,7 +490,7 @@ class Consumer[M](AsyncIterator[M]):
             return
         if not self._closed:
             self._unsubscribe()  # a feed may be left from a lost session
-        if self._ago_ms is not None:
+        if self._ago_ms is not None or self._is_start_unchecked:
             await self._move_to_start()
         if self._is_from_latest and not self._is_group and self._feed is None:
             self._feed = await self._subscribe(self._source.kind)  # unlike `_message_feed`, this raises `LimitExceeded`
@@ -520,7 +539,7 @@ class Consumer[M](AsyncIterator[M]):
                 feed.close()
         if self._must_release:
             async with self._source.sharing.turn:
-                self._is_consumer = False
+                self._is_consumer = self._is_rewinding = False
                 try:
                     await self._commit_offset()
                 finally:
@@ -548,30 +567,39 @@ class Consumer[M](AsyncIterator[M]):
 
     @property
     def _has_moving_start(self) -> bool:
-        """Whether the first message depends on when reading starts.  A consumer group has `_origin` instead."""
-        if self._closed or self._is_group:
-            return False
+        """Whether the first message depends on when reading starts."""
         return self._start == LATEST or self._ago_ms is not None
+
+    @property
+    def _has_open_start(self) -> bool:
+        """Whether the cluster must be asked for the start."""
+        if self._closed or self._origin is not None:
+            return False
+        return self._has_moving_start or self._is_start_unchecked
 
     async def _fix_start(self) -> None:
         """Convert "latest" or an age to an offset.  Do not subscribe, or an ATOMIC publish of the caller would wait for itself."""
-        if not self._has_moving_start:
+        if not self._has_open_start:
             return
         try:
             await self._move_to_start()
         except SessionClosed:
             return
-        except CoordError as error:  # reading waits for the end of an outage, and raises other errors
-            logger.warning(
-                "a subscription of %s can miss messages that are published before its first read, "
-                "because it could not get the topic's position: %s",
-                *(self._source.full_path, error.message),
-            )
+        except RetryableError:
+            if self._has_moving_start:  # an offset misses no message, and the first read checks it
+                raise
 
     async def _move_to_start(self) -> None:
         position = await self._locate_start()
-        if self._has_moving_start:  # another task may have started to read meanwhile
+        if not self._has_open_start:  # another task has started to read meanwhile
+            return
+        if self._is_group:
+            self._origin = position
+        elif self._has_moving_start:
             self._number, self._start, self._ago_ms = *position, None
+        else:
+            self._number = position.number  # keep the offset, so that deleted messages count as missed
+        self._is_start_unchecked = False
 
     async def _locate_start(self) -> Position:
         if isinstance(self._from, timedelta):
@@ -621,7 +649,7 @@ class Consumer[M](AsyncIterator[M]):
         """Claim the group, commit or fetch.  If a notification is needed next, return its feed."""
         if not self._is_consumer:
             return await self._try_to_become_consumer()
-        if self._ago_ms is not None:
+        if self._ago_ms is not None or self._is_start_unchecked:
             await self._move_to_start()
             return None
         if self._needs_commit:
@@ -682,6 +710,9 @@ class Consumer[M](AsyncIterator[M]):
     async def _try_to_become_consumer(self) -> Feed | None:
         """Become the group's consumer, or return the feed that reports when that may be possible."""
         if await self._is_group_acquisition_refused():
+            if self._has_rival:  # the cluster cannot tell the two apart, so poll; that sends no request
+                await self._back_off()
+                return None
             return await self._vacancy_feed()
         if not self._is_consumer:
             return await self._message_feed()  # wait for the topic's first message
@@ -701,16 +732,21 @@ class Consumer[M](AsyncIterator[M]):
         return self._vacancies
 
     async def _is_group_acquisition_refused(self) -> bool:
-        """Claim the group; return whether another process is its consumer.
+        """Claim the group; return whether it has another consumer.
 
         If there is no topic yet, there is no consumer either.
         """
         if self._origin is None:
             self._origin = await self._locate_start()
+            self._is_start_unchecked = False
         async with self._source.sharing.turn:
             return await self._acquire_group(self._origin)
 
     async def _acquire_group(self, origin: Position) -> bool:
+        if self._has_rival:
+            self._warn_of_rival()
+            self._unsubscribe()
+            return True
         try:
             position = await self._source.claim(origin)
         except NotFound:
@@ -726,11 +762,8 @@ class Consumer[M](AsyncIterator[M]):
             return True
         if self._vacancies is not None:
             self._vacancies.close()
-        self._source.sharing.consumers.add(self)
+        self._source.sharing.consumer = weakref.ref(self)
         self._is_consumer, self._claimed_by = True, self._source.driver().session.attachment_id
-        if position == origin:
-            self._warn_if_start_is_beyond(origin.offset)
-        self._unchecked_start = 0  # a group that has another position ignores `from_`
         if position.number != self._number:
             self._missed_messages.forget_gaps()
         self._number, self._start, self._ago_ms = *position, None
@@ -739,25 +772,22 @@ class Consumer[M](AsyncIterator[M]):
         self._end = None
         return False
 
-    def _warn_if_start_is_beyond(self, end: int) -> None:
-        start, self._unchecked_start = self._unchecked_start, 0
-        if start > end:
-            start_logger.warning(
-                "a subscription of %s starts at offset %d, but the topic ends at %d, so it can miss messages. "
-                "A number is an offset, never a Unix time. After a restore or a deletion of the topic, old offsets are not valid",
-                *(self._source.full_path, start, end),
-            )
+    def _warn_of_rival(self) -> None:
+        if not self._has_warned_of_rival:
+            self._has_warned_of_rival = True
+            text = "a subscription of %s waits until another one of this client is closed, which is the consumer of its group"
+            logger.warning(text, self._source.full_path)
 
     async def _release_group(self) -> None:
-        if self._closed:
-            self._source.sharing.consumers.discard(self)
-        if not any(consumer._is_consumer for consumer in self._source.sharing.consumers):
+        if not self._has_rival:
             await self._source.release()
 
     async def _commit_offset(self, *, by_hand: bool = False) -> None:
         done = self._processed_offset
         if done is None or not (self._needs_commit or by_hand):
             return
+        if self._has_rival:
+            raise NotHolder(f"messages of {self._source.full_path} cannot be committed: another subscription has the group now")
         missed = self._missed_messages.split_at(done)
         await self._source.commit(done, missed.before)
         self._committed_offset = done
@@ -775,7 +805,6 @@ class Consumer[M](AsyncIterator[M]):
         fetched = await self._source.fetch(self._start)
         if not self._is_consumer:  # another task's `commit` has found the group lost meanwhile
             return True
-        self._warn_if_start_is_beyond(fetched.end)
         if not fetched.number:
             return False
         if self._number and fetched.number != self._number:
@@ -852,7 +881,6 @@ class Consumer[M](AsyncIterator[M]):
             self._apply_record(item)
 
     def _apply_state(self, number: int, end: int) -> None:
-        self._warn_if_start_is_beyond(end)
         if self._start == LATEST:
             self._start, self._number = end, number
         elif self._number and number != self._number:

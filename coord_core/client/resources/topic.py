@@ -9,6 +9,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from coord_core.client import arguments
@@ -34,7 +35,7 @@ from coord_core.client.resources.consumer_group import ConsumerGroup, Position
 from coord_core.client.resources.consuming import Consumer, Fetched
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S
 from coord_core.client.resources.handle import Handle, makes_handle
-from coord_core.client.resources.listeners import Listener, call_listener, is_inside
+from coord_core.client.resources.listeners import FailedMessages, Listener, call_listener, is_inside
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.retries import ADVICE_AT_END
 from coord_core.client.resources.topic_data import (
@@ -48,6 +49,7 @@ from coord_core.client.resources.topic_data import (
     TopicMessage,
     TopicStatus,
     check_batch,
+    check_start,
     message_of,
     messages,
     parse_start,
@@ -100,7 +102,7 @@ class AsyncDistributedTopic(Handle):
 
         topic = client.topic("/orders")
         await topic.publish(b"new order", key="4711")
-        async with topic.subscribe("earliest", group="billing") as orders:
+        async with topic.subscribe(group="billing") as orders:
             async for order in orders:
                 print(order.offset, order.payload)
                 break
@@ -307,6 +309,7 @@ class AsyncDistributedTopic(Handle):
             fetched = await self._fetch(start, min(most - len(found), FETCH_RECORDS_MAX))
             if number not in (None, fetched.topic):
                 break  # The topic was deleted meanwhile.
+            check_start(start, fetched.end, self.path)
             number = fetched.topic
             found += messages(fetched)
             if fetched.next >= fetched.end:
@@ -314,11 +317,11 @@ class AsyncDistributedTopic(Handle):
             start = fetched.next
         return found
 
-    def subscribe(self, from_: From = "latest", *, group: str | None = None, commit: bool = True) -> Consumer[TopicMessage]:
+    def subscribe(self, from_: From | None = None, *, group: str | None = None, commit: bool = True) -> Consumer[TopicMessage]:
         """Iterate over messages, including those that are published later.
 
             await client.topic("/orders").publish(b"new order")
-            async with client.topic("/orders").subscribe("earliest", group="billing") as orders:
+            async with client.topic("/orders").subscribe(group="billing") as orders:
                 async for order in orders:
                     print(order.payload)
                     break
@@ -328,14 +331,21 @@ class AsyncDistributedTopic(Handle):
         again.
 
         Args:
-            from_: Where to start, as for `read`. "latest" starts when you enter the
-                subscription's block, call `start()` or ask for the first message. Entering
-                does not count for a group, or if it logs that the cluster did not answer.
-            group: Read as the one consumer of this group, waiting until no other process is.
+            from_: Where to start, as for `read`. Default: "earliest" for a group, otherwise
+                "latest". "latest" and an age count from when you enter the subscription's
+                block, call `start()` or ask for the first message.
+            group: Read as the one consumer of this group, waiting until it has no other.
                 `from_` counts only if the group is new; the cluster stores its start before the
                 first message is returned.
             commit: Commit processed messages from time to time. False: call `commit` yourself.
+
+        Raises:
+            Unavailable: By entering the block at "latest" or a time, if the cluster did not
+                answer; try again.
+            InvalidRequest: By entering or reading, if the offset is beyond the topic's end.
         """
+        if from_ is None:
+            from_ = "latest" if group is None else "earliest"
         own = AsyncDistributedTopic(self._client, self.path, self._owner)  # unlike this handle, it stays in this process
         consumer = Consumer(
             _TopicSource(own, None if group is None else text("group", group)), from_, commit=check_bool("commit", commit)
@@ -347,7 +357,7 @@ class AsyncDistributedTopic(Handle):
         return self.subscribe()
 
     async def on_message(
-        self, listener: Listener[TopicMessage], from_: From = "latest", *, group: str | None = None
+        self, listener: Listener[TopicMessage], from_: From | None = None, *, group: str | None = None
     ) -> Callable[[], Coroutine[Any, Any, None]]:
         """Call `listener(message)` for messages, one after the other.
 
@@ -362,9 +372,10 @@ class AsyncDistributedTopic(Handle):
 
         Args:
             listener: Function or coroutine function. A plain function runs on the client's
-                callback thread. If it raises, the exception is logged, and the message counts
-                as processed.
-            from_: Where to start, as for `read`.
+                callback thread. If it raises, the exception is logged. With a group, it gets
+                the message again after a pause of up to 5 seconds, and later messages wait.
+                Without one, it continues with the next message.
+            from_: Where to start, as for `subscribe`.
             group: Read as the one consumer of this group, as for `subscribe`.
 
         Returns:
@@ -382,15 +393,22 @@ class AsyncDistributedTopic(Handle):
                 await consumer.aclose()
             raise
         consumer._has_plain_listener = not is_coroutine_function(listener)
-        consumer._listening = asyncio.get_running_loop().create_task(self._run_listener(consumer, listener))
+        consumer._listening = asyncio.get_running_loop().create_task(self._run_listener(consumer, listener, group))
         consumer._unregister = self._client.registrations.add(f"on_message of {self.path}")
         consumer._listening.add_done_callback(consumer._on_listener_ended)
         return consumer.aclose
 
-    async def _run_listener(self, consumer: Consumer[TopicMessage], listener: Listener[TopicMessage]) -> None:
+    async def _run_listener(self, consumer: Consumer[TopicMessage], listener: Listener[TopicMessage], group: str | None) -> None:
+        call = partial(call_listener, self._client.callbacks, listener)
+        failed = None if group is None else FailedMessages(self.path, group)
         try:
             async for message in consumer:
-                await call_listener(self._client.callbacks, listener, message, blocked=consumer._blocked_subscriptions)
+                blocked = consumer._blocked_subscriptions
+                if failed is None:
+                    await call(message, blocked=blocked)
+                elif not await call(message, blocked=blocked, on_error=partial(failed.add, message.offset)):
+                    await consumer._repeat_after(message, failed.pause_s)
+                    continue
                 consumer.worked_off()
         except SessionClosed:
             return
@@ -413,7 +431,8 @@ class AsyncDistributedTopic(Handle):
             offset: The last message that was processed, or the offset of the *next* message.
 
         Raises:
-            NotHolder: Another process is the group's consumer.
+            NotHolder: Another process is the group's consumer, or this client has lost the
+                group and has not claimed it again.
             NotFound: There is no such topic, or it was deleted and created again since the
                 message was read.
             InvalidRequest: The offset is behind the end of the topic.
@@ -427,6 +446,8 @@ class AsyncDistributedTopic(Handle):
     async def seek(self, group: str, to: From | TopicMessage) -> int:
         """Let a group continue from another place, forward or back; return the offset.
 
+        If a subscription of this client is the group's consumer, it continues there.
+
         Args:
             group: Name of the consumer group.
             to: Where to continue, as for `read`, or the message that comes next.
@@ -438,14 +459,14 @@ class AsyncDistributedTopic(Handle):
             InvalidRequest: The offset is behind the end of the topic.
         """
         if isinstance(to, TopicMessage):
-            return await self._consumer_group(group).commit(to.offset, seek=True, topic=TopicNumber(to.topic_number))
+            return await self._consumer_group(group).seek(to.offset, TopicNumber(to.topic_number))
         consumers, (start, ago_ms) = self._consumer_group(group), parse_start(to, "to")
         if start >= 0 and ago_ms is None:
-            return await consumers.commit(start, seek=True)
+            return await consumers.seek(start)
         place = await self._locate(start, ago_ms)
         if not place.number:
             raise NotFound(f"there is no topic {self.path}", path=self.path)
-        return await consumers.commit(place.offset, seek=True, topic=place.number)
+        return await consumers.seek(place.offset, place.number)
 
     async def committed(self, group: str) -> int | None:
         """Return the offset of the next message for a group; None if it has committed nothing.
@@ -466,8 +487,7 @@ class AsyncDistributedTopic(Handle):
 
         Args:
             group: Name of the consumer group.
-            takeover: Replace the current consumer. It can commit again while the group has no
-                consumer, so stop it before you rewind the group with `seek`.
+            takeover: Replace the current consumer, which cannot commit any more.
             from_: Where a new group starts, as for `read`. The cluster stores it, so that the
                 next consumer continues there. None: commit the start yourself.
 
@@ -478,7 +498,7 @@ class AsyncDistributedTopic(Handle):
         Raises:
             NotFound: There is no such topic.
         """
-        origin = None if from_ is None else await self._locate(*parse_start(from_))
+        origin = None if from_ is None else await self._locate(*parse_start(from_), group)
         return await self._consumer_group(group).claim(takeover=check_bool("takeover", takeover), origin=origin)
 
     async def release(self, group: str) -> None:
@@ -520,11 +540,16 @@ class AsyncDistributedTopic(Handle):
         path, token = arguments.check_path_and_int("fence", fence)
         return Fence(self._client.full_path(path, "fence"), FencingToken(token))
 
-    async def _locate(self, start: int, ago_ms: int | None) -> Position:
-        """Return the position that an offset or an age stands for."""
+    async def _locate(self, start: int, ago_ms: int | None, group: str | None = None) -> Position:
+        """Return the position that an offset or an age stands for.  `group`: it ignores the start if it has a position."""
         if ago_ms is not None:
             return await self._locate_time(ago_ms)
         fetched = await self._fetch(start, 1)
+        if start > fetched.end and group is not None:
+            committed = await self.committed(group)
+            if committed is not None:
+                return Position(fetched.topic, committed)
+        check_start(start, fetched.end, self.path)
         return Position(fetched.topic, fetched.next - len(fetched.records))
 
     async def _locate_time(self, ago_ms: int) -> Position:
@@ -565,6 +590,8 @@ class _TopicSource:
         self._group = group or ""
         # The topic of the last claim.  The client's own record of it may be gone, or come from another subscription.
         self._number = TopicNumber(0)
+        # The token of that claim; 0 after its release.
+        self._token = 0
         self.is_group = group is not None
         self.full_path = topic._full_path
         self.sharing = topic._consumer_group(self._group).sharing
@@ -573,19 +600,21 @@ class _TopicSource:
         return self._topic._driver()
 
     async def locate(self, start: int, ago_ms: int | None) -> Position:
-        return await self._topic._locate(start, ago_ms)
+        return await self._topic._locate(start, ago_ms, self._group or None)
 
     async def claim(self, origin: Position) -> Position | None:
-        position = await self._topic._consumer_group(self._group).stand_by(origin)
+        group = self._topic._consumer_group(self._group)
+        position = await group.stand_by(origin)
         if position is not None:
-            self._number = position.number
+            self._number, self._token = position.number, group.token
         return position
 
     async def release(self) -> None:
         await self._topic.release(self._group)
+        self._token = 0
 
     async def commit(self, offset: int, missed: int) -> None:
-        await self._topic._consumer_group(self._group).commit(offset, topic=self._number, missed=missed)
+        await self._topic._consumer_group(self._group).commit(offset, topic=self._number, missed=missed, token=self._token)
 
     async def fetch(self, start: int) -> Fetched[TopicMessage]:
         fetched = await self._topic._fetch(start, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)

@@ -1,6 +1,7 @@
 """The arguments and results of a topic's methods: messages, their positions, and the state of a topic. `topic` has the methods."""
 
 import contextlib
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -207,13 +208,33 @@ def parse_start(from_: From, field: str = "from_") -> tuple[int, int | None]:
         case "latest":
             return LATEST, None
         case datetime():
-            return parse_start(_age_of(from_))
+            return 0, round(_age_of(from_) / timedelta(milliseconds=1))
+        case timedelta() if _is_unix_time(from_.total_seconds()):
+            raise InvalidRequest(
+                f"an age of {from_.days // 365} years looks like a Unix time; for a time, pass a datetime", field=field
+            )
         case timedelta():
             return 0, round(from_ / timedelta(milliseconds=1))
     with contextlib.suppress(InvalidRequest):
         return check_int(field, from_), None
     text = f"the start must be 'earliest', 'latest', an offset, a timedelta or a datetime, not {short_repr(from_)}"
     raise InvalidRequest(text, field=field)
+
+
+def _is_unix_time(number: float) -> bool:
+    """Return whether the number is a Unix time between 2001 and next year, in seconds or milliseconds."""
+    latest = time.time() + 365 * 24 * 3600
+    return 1e9 <= number <= latest or 1e9 <= number / 1000 <= latest
+
+
+def check_start(start: int, end: int, path: str, field: str = "from_") -> None:
+    """Raise `InvalidRequest` if an offset is beyond the topic's end."""
+    if start > end:
+        raise InvalidRequest(
+            f"there is no offset {start} in {path}, which ends at {end}. A number is an offset, never a Unix time. "
+            "After a restore or a deletion of the topic, old offsets are not valid",
+            field=field,
+        )
 
 
 def _age_of(moment: datetime) -> timedelta:

@@ -13,7 +13,7 @@ from coord_core.console.api.contents import Content, text_or_base64
 from coord_core.console.api.endpoints import Body, Call, Endpoint, Options, Resource
 from coord_core.console.api.holding import Wait
 from coord_core.console.api.leases import clock, digest_path
-from coord_core.errors import NotFound
+from coord_core.errors import NotFound, NotHolder
 from coord_core.protocol.topics import EARLIEST, LATEST, PAYLOAD_BYTES_MAX
 
 #: For how long the cluster remembers the `Idempotency-Key` of a message.
@@ -107,7 +107,8 @@ async def publish(call: Call[PublishOptions]) -> Published:
 async def read(call: Call[ReadOptions]) -> Messages:
     options, topic, until_s = call.options, _topic_handle(call), clock() + call.options.wait
     start = LATEST if options.latest else EARLIEST if options.offset is None else options.offset
-    if options.group is not None and (committed := await topic.committed(options.group)) is not None:
+    committed = None if options.group is None else await _position_of_free_group(topic, options.group)
+    if committed is not None:
         start = committed
     async with call.hang_up(options.wait) as hang_up:
         while True:
@@ -123,7 +124,22 @@ async def read(call: Call[ReadOptions]) -> Messages:
             await asyncio.wait({hang_up}, timeout=min(_POLL_INTERVAL_S, max(0, until_s - clock())))
     if not fetched.topic:
         raise _no_topic_error(call.name)
+    if options.latest and options.group is not None and committed is None:
+        # Otherwise the group's next request would start at a later end.
+        await topic.commit(options.group, fetched.next - len(fetched.records))
     return Messages([*map(_message_response, messages(fetched))], fetched.next, fetched.end)
+
+
+async def _position_of_free_group(topic: AsyncDistributedTopic, name: str) -> int | None:
+    """Return the group's position; None if it is new.  Raises `NotHolder` if it has a consumer."""
+    status = await topic.info()
+    groups = () if status is None else status.groups
+    group = next((group for group in groups if group.name == name), None)
+    if group is None:
+        return None
+    if group.owner is not None:
+        raise NotHolder(f"the group {name} has a consumer, which gets its messages.  Stop it, or read with `offset`", group=name)
+    return group.committed
 
 
 async def position(call: Call[GroupOptions]) -> Position:
@@ -179,8 +195,8 @@ RESOURCES = {
             read,
             ReadOptions,
             Messages,
-            problems=(HTTPStatus.NOT_FOUND, HTTPStatus.TOO_MANY_REQUESTS),
-            description="With `group`, messages come again until the group's position is changed.",
+            problems=(HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.TOO_MANY_REQUESTS),
+            description="With `group`, messages come again until the group's position is changed.  409: it has a consumer.",
         ),
     ),
     "/positions/{path}": Resource(

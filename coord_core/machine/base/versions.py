@@ -43,6 +43,7 @@ What each version added:
     7   a job that runs on after its session has ended takes its permits again, even above the limit (`retaking`)
         the state has the last finished run of each lock, and refuses a job whose work that run has done (`last_runs`)
         the consumer of a parking lot can commit single deliveries, and leave others stalled (`parking`)
+        a consumer whose claim has ended cannot commit, even while its group has no consumer (`consumer_groups`)
         a key has a pending call, which a later one replaces, and a dispatcher sends (`pending`)
         a value can be written on the condition that other paths are free (`values`)
         single limits of a topic can change, and an age that nobody has chosen deletes nothing that a group has not read (`topics`)

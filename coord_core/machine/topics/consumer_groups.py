@@ -4,7 +4,8 @@ Rules:
 - A commit moves the position forward only, unless it seeks.  The position is never beyond the end of the topic.
 - One attachment can *claim* a group.  Then no other client moves its position, until the claim is released or taken over, or its
   attachment ends.  The committed position stays, because it belongs to the topic.
-- A claim has a token, the index of its entry.  So tokens rise during the life of a group.
+- A claim has a token, the index of its entry.  So tokens rise during the life of a group.  A commit that names a token
+  counts only while that claim lasts.
 - Messages that were deleted before the group read them are *missed*.  They are counted when the position passes them.
 """
 
@@ -112,6 +113,8 @@ class ConsumerGroups:
         group = self._find_unclaimed(attachment, topic, operation.group)
         if isinstance(group, Failed):
             return group
+        if operation.token and _token_of(group, attachment) != operation.token:
+            return _claim_ended(operation.group)
         if not 0 <= operation.offset <= topic.kept.end:
             return failures.invalid("offset", f"must be between 0 and {topic.kept.end}, where the topic ends")
         if group is None:
@@ -149,6 +152,8 @@ class ConsumerGroups:
         group = topic.groups.get(operation.group)
         if group is not None and group.claim is not None and group.claim.attachment is attachment:
             self._end_claim(topic, group.claim)
+        elif operation.token:
+            return _claim_ended(operation.group)
         return _DONE
 
     def delete(self, attachment: Attachment, topic: Consumable, operation: TopicGroupDelete) -> Result:
@@ -253,6 +258,17 @@ def _describe_group(topic: Consumable, name: str, group: ConsumerGroup) -> Group
     lag = end - max(group.committed or 0, earliest)
     missed = group.missed + (0 if group.committed is None else max(0, earliest - group.committed))
     return GroupCursor(name, group.committed, lag, None if group.claim is None else group.claim.owner, missed)
+
+
+def _token_of(group: ConsumerGroup | None, attachment: Attachment) -> int | None:
+    if group is None or group.claim is None or group.claim.attachment is not attachment:
+        return None
+    return group.claim.token
+
+
+def _claim_ended(name: str) -> Failed:
+    message = f"this process has lost the group {name}: subscribe or claim it again, and read from its position"
+    return failures.refuse(errors.NotHolder, message, group=name)
 
 
 def _claim_row(claim: ConsumerClaim | None) -> ConsumerClaimRow | None:

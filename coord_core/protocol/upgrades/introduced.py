@@ -260,6 +260,8 @@ LockRelease served
 ParkingSettle path done stalled
 AcquireAll called in_order
 ValueSet unless_exist
+TopicCommit token
+TopicRelease token
 PendingCall id task_id route message lock marker lot label expires reports_end
 PutCall path outbox call projects delay_ms window max_wait_ms ticket is_retry
 KeepDuplicate path version outbox call delay_ms outlives_value

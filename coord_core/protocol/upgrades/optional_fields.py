@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from coord_core.protocol.jobs import AcquireAll
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
-from coord_core.protocol.topics import TopicAppend, TopicCreate, TopicPublish
+from coord_core.protocol.topics import TopicAppend, TopicCommit, TopicCreate, TopicPublish, TopicRelease
 from coord_core.protocol.unions import Call
 from coord_core.protocol.values import ValueSet
 
@@ -24,6 +24,8 @@ def without_optional_fields[T](record: T) -> T:
             return replace(record, served=None)
         case AcquireAll():
             return replace(record, called=(), in_order=False)
+        case TopicCommit() | TopicRelease():
+            return replace(record, token=0)
         case ValueSet():
             return replace(record, unless_exist=())
         case TopicCreate() | TopicPublish() | TopicAppend():

@@ -50,7 +50,7 @@ with DAG("import_orders", schedule=schedule, max_active_runs=1) as dag:
         deadline = time.monotonic() + 60
         with CoordHook().open() as client:
             topic = client.topic("/orders")
-            with topic.subscribe("earliest", group="load") as messages:
+            with topic.subscribe(group="load") as messages:
                 while time.monotonic() < deadline:
                     message = messages.wait_message(timeout=5)
                     if message is None:

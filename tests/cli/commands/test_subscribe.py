@@ -43,11 +43,13 @@ def first_line(process: subprocess.Popen[str]) -> str:
 
 @pytest.mark.more
 @pytest.mark.parametrize("group", [(), ("--group", "new")])
-def test_start_beyond_the_end_is_reported_without_verbose(cluster, client, group):
+def test_start_that_names_no_place_is_refused(cluster, client, group):
     path = f"/beyond/{len(group)}"
     client.topic(path).publish(b"")
-    with subscribing(cluster.url, path, *group, "--from", "1800000000", "--", "cat") as process:
-        assert "starts at offset 1800000000, but the topic ends at 1" in process.stderr.readline()
+    for start in ("1800000000", "1800000000.5"):
+        found = subscribe(cluster, path, *group, "--from", start, "--", "cat")
+        assert found.returncode != 0
+        assert "Unix time" in found.stderr
 
 
 @pytest.mark.more

@@ -67,7 +67,7 @@ async def test_on_message_and_claim_both_store_the_start_offset_of_a_new_group(s
     """As a subscription does."""
     topic = shell.connect(addresses).topic("/orders")
     await publish(shell, topic, b"old")
-    stop = await shell.go(topic.on_message, print, group="listening")
+    stop = await shell.go(topic.on_message, print, "latest", group="listening")
     await shell.go(stop)
     assert (await shell.go(topic.claim, "claimed", from_="latest")).committed == 1
     await shell.go(topic.release, "claimed")
@@ -147,7 +147,7 @@ async def test_standby_consumer_receives_messages_published_while_it_waited(shel
 
 
 @REAL
-@STARTS
+@pytest.mark.parametrize("from_", ["latest", "earliest", 0, timedelta(hours=1)], ids=str)
 async def test_a_group_that_waits_for_its_topic_gets_the_first_message(shell: Shell, addresses: Addresses, from_: Any) -> None:
     """And it waits without an entry in the log."""
     topic = shell.connect(addresses).topic("/orders")

@@ -132,7 +132,8 @@ async def test_client_keeps_the_consumer_group_if_only_one_of_its_two_consumers_
     client = shell.connect(node)
     subscribe = await fill_topic(shell, client)
     left, dropped = subscribe(client), subscribe(client)
-    assert await take(shell, left, 1) == await take(shell, dropped, 1) == [b"0"]
+    assert await take(shell, left, 1) == [b"0"]
+    await shell.go(dropped.start)
     del dropped
     await shell.go(left.commit)
     assert await take(shell, left, 4) == [b"1", b"2", b"3", b"4"]

@@ -9,12 +9,10 @@ import pytest
 
 from coord_core import Consistency
 from coord_core.client.resources import consuming
-from coord_core.errors import AuthenticationFailed, LimitExceeded
+from coord_core.errors import AuthenticationFailed, LimitExceeded, Unavailable
 from tests.client.memory_node import in_memory
 from tests.client.shells import ASYNC_ONLY
 from tests.client.topic_calls import close, next_of, publish
-
-WARNING = "can miss messages"
 
 
 @asynccontextmanager
@@ -96,30 +94,36 @@ async def test_start_in_the_body_reports_too_many_subscribers(shell, node, monke
             await shell.go(messages.start)
 
 
-async def test_entering_in_an_outage_warns_only_if_it_needs_the_cluster(shell, nodes, node, caplog):
+@pytest.mark.parametrize(("start", "first"), [((), b"earlier"), (("latest",), b"mine")])
+async def test_new_group_gets_the_messages_of_the_body(shell, node, start, first):
+    topic = shell.connect(node).topic("/t")
+    await publish(shell, topic, b"earlier")
+    async with entered(shell, topic.subscribe(*start, group="g")) as messages:
+        await publish(shell, topic, b"mine")
+        assert (await shell.go(messages.wait_message, 10)).payload == first
+
+
+async def test_entering_in_an_outage_raises_only_if_it_could_miss_messages(shell, nodes, node):
     await nodes.stop("n1")
     topic = shell.connect(node, "/test?timeout=100ms").topic("/t")
     for messages in (topic.subscribe(group="g"), topic.subscribe("earliest"), topic.subscribe(3)):
         await shell.inside(messages, lambda _: None)
-    assert WARNING not in caplog.text
-    await shell.inside(topic.subscribe(), lambda _: None)
-    assert caplog.text.count(WARNING) == 1
+    for messages in (topic.subscribe(), topic.subscribe(timedelta(hours=1)), topic.subscribe("latest", group="g")):
+        with pytest.raises(Unavailable):
+            await shell.inside(messages, lambda _: pytest.fail("the body runs"))
 
 
-async def test_refused_token_is_raised_by_reading_and_not_by_entering(shell, nodes, caplog):
+async def test_refused_token_is_raised_by_entering(shell, nodes):
     (server,) = await nodes.cluster("n1", open_storage=in_memory, token="a-token-that-the-client-lacks")
-    async with entered(shell, shell.connect([server.client_address]).topic("/t").subscribe()) as messages:
-        assert WARNING in caplog.text
-        with pytest.raises(AuthenticationFailed):
-            await next_of(shell, messages)
+    with pytest.raises(AuthenticationFailed):
+        await shell.inside(shell.connect([server.client_address]).topic("/t").subscribe(), print)
 
 
-async def test_subscription_of_a_closed_client_is_entered_in_silence(shell, node, caplog):
+async def test_subscription_of_a_closed_client_is_entered_in_silence(shell, node):
     client = shell.connect(node)
     messages = client.topic("/t").subscribe()
     await shell.go(client.close)
     await shell.inside(messages, lambda _: None)
-    assert WARNING not in caplog.text
 
 
 @ASYNC_ONLY

@@ -1,17 +1,14 @@
-"""A subscription that starts beyond the topic's end warns once."""
+"""A start that names no place is an error: an offset beyond the topic's end, or a Unix time that is given as an age."""
+
+import time
+from datetime import timedelta
 
 import pytest
 
-from coord_core import OutgoingMessage
-from tests.client.topic_calls import close
-from tests.support.fake_cluster import TIMEOUT_S
-from tests.support.waiting import until_async
+from coord_core import InvalidRequest, OutgoingMessage
+from tests.client.topic_calls import close, next_of
 
-UNIX_TIME, END = 1_800_000_000, 3
-
-
-def warnings_of(caplog):
-    return [record.getMessage() for record in caplog.records if "starts at offset" in record.getMessage()]
+END = 3
 
 
 @pytest.fixture
@@ -21,45 +18,49 @@ async def topic(shell, node):
     return topic
 
 
-async def read_for_a_while(shell, topic, messages):
-    for _ in range(3):
-        await shell.go(messages.wait_message, 0.01)
-        await shell.go(topic.publish, b"")
+async def assert_refused(shell, topic, start, error):
+    calls = [
+        lambda: shell.go(topic.read, start),
+        lambda: shell.go(topic.claim, "new", from_=start),
+    ]
+    for group in (None, "new"):
+        calls += [
+            lambda group=group: shell.go(topic.on_message, print, start, group=group),
+            lambda group=group: shell.go(topic.subscribe(start, group=group).start),
+            lambda group=group: shell.go(topic.subscribe(start, group=group).wait_message),
+            lambda group=group: shell.inside(topic.subscribe(start, group=group), print),
+            lambda group=group: next_of(shell, topic.subscribe(start, group=group)),
+        ]
+    for call in calls:
+        with pytest.raises(InvalidRequest, match=error):
+            await call()
 
 
-@pytest.mark.parametrize("is_started", [False, True])
+@pytest.mark.parametrize("kind", ["offset", "time as offset", "time as age"])
+async def test_start_that_names_no_place_is_refused(shell, topic, kind):
+    start = {"offset": END + 1, "time as offset": int(time.time()), "time as age": timedelta(seconds=time.time())}[kind]
+    await assert_refused(shell, topic, start, "Unix time")
+    with pytest.raises(InvalidRequest):
+        await shell.go(topic.seek, "new", start)
+    assert (await shell.go(topic.info)).groups == ()
+
+
+async def test_offset_in_a_topic_that_does_not_exist_is_refused(shell, node):
+    await assert_refused(shell, shell.connect(node).topic("/none"), 5, "ends at 0")
+
+
 @pytest.mark.parametrize("group", [None, "new"])
-@pytest.mark.parametrize("start", [END + 1, UNIX_TIME])
-async def test_start_beyond_the_end_warns_once(shell, topic, caplog, start, group, is_started):
-    messages = topic.subscribe(start, group=group)
-    await (shell.go(messages.start) if is_started else shell.go(messages.wait_message, 0))
-    await until_async(lambda: warnings_of(caplog))
-    await read_for_a_while(shell, topic, messages)
-    (warning,) = warnings_of(caplog)
-    assert f"/test/t starts at offset {start}, but the topic ends at {END}" in warning
-
-
-@pytest.mark.parametrize("group", [None, "new"])
-async def test_listener_warns_of_an_offset_in_a_topic_that_does_not_exist(shell, node, caplog, group):
-    await shell.go(shell.connect(node).topic("/none").on_message, print, 5, group=group)
-    (warning,) = await until_async(lambda: warnings_of(caplog))
-    assert "the topic ends at 0" in warning
-
-
-@pytest.mark.parametrize("group", [None, "new"])
-@pytest.mark.parametrize("start", [0, END, "earliest", "latest"])
-async def test_start_within_the_topic_does_not_warn(shell, topic, caplog, start, group):
-    messages = topic.subscribe(start, group=group)
+async def test_subscription_can_start_at_the_end_and_continues_in_the_next_topic(shell, topic, group):
+    messages = topic.subscribe(END, group=group)
     await shell.go(messages.start)
-    await read_for_a_while(shell, topic, messages)
     await shell.go(topic.delete)
-    await read_for_a_while(shell, topic, messages)
-    assert not warnings_of(caplog)
+    await shell.go(topic.publish, b"new")
+    assert (await next_of(shell, messages)).payload == b"new"
 
 
-async def test_group_that_has_a_position_does_not_warn_of_a_start_that_it_ignores(shell, topic, caplog):
+async def test_group_that_has_a_position_ignores_the_start(shell, topic):
     await shell.go(topic.commit, "old", 1)
-    messages = topic.subscribe(UNIX_TIME, group="old")
-    assert (await shell.go(messages.wait_message, TIMEOUT_S)).offset == 1
+    messages = topic.subscribe(END + 1, group="old")
+    assert (await next_of(shell, messages)).offset == 1
     await close(shell, messages)
-    assert not warnings_of(caplog)
+    assert (await shell.go(topic.claim, "old", from_=END + 1)).committed == 1

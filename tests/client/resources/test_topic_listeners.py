@@ -157,7 +157,7 @@ async def test_listener_whose_subscription_fails_logs_an_error(node: list[str], 
 
     async with AsyncClient(f"coord://{node[0]}/test") as client:
         consumer, watch = cast(Any, NothingMore()), cast(Any, NothingMore())
-        await client.topic("/t")._run_listener(consumer, print)
+        await client.topic("/t")._run_listener(consumer, print, None)
         await client.group("/g")._dispatch(watch)
     told = [record.getMessage() for record in caplog.records if "not called any more" in record.getMessage()]
     assert [("/t" in message, "/g" in message) for message in told] == [(True, False), (False, True)]

@@ -334,7 +334,7 @@ async def test_atomic_publish_waits_only_for_the_groups_active_consumer(shell: S
     heard: list[bytes] = []
     consumers = [shell.connect(addresses).topic("/t") for _ in range(2)]
     for consumer in consumers:
-        await shell.go(consumer.on_message, lambda message: heard.append(message.payload), group="g")
+        await shell.go(consumer.on_message, lambda message: heard.append(message.payload), "latest", group="g")
     assert (await shell.go(topic.publish, b"y", timeout=TIMEOUT_S)).unacknowledged == ()
     assert heard == [b"y"]
     await shell.go(consumers[1].claim, "g", takeover=True)

@@ -98,7 +98,7 @@ async def test_first_timeout_fixes_where_latest_starts(shell, node, options, exi
     topic = shell.connect(node).topic("/t")
     if exists:
         await publish(shell, topic, b"earlier")
-    messages = topic.subscribe(**options)
+    messages = topic.subscribe("latest", **options)
     assert await shell.go(messages.wait_message, 0) is None
     await request_ended(messages)
     await publish(shell, topic, b"1", b"2")

@@ -85,6 +85,17 @@ def test_message_is_published_once_and_read_by_a_group(consoles: Consoles, name:
     assert len(consoles[0].call_api("GET", topic, group="mail")["messages"]) == 1
 
 
+def test_reading_misses_no_message_and_leaves_a_group_to_its_consumer(consoles: Consoles, name: str, client: coord_core.Client):
+    api, path, topic = consoles[0].call_api, f"topics/{name}", client.topic(f"/{name}")
+    topic.publish(b"old")
+    assert api("GET", path, offset=2).status == 400
+    assert api("GET", path, group="mail", latest=True)["messages"] == []
+    topic.publish(b"new")
+    assert [each["text"] for each in api("GET", path, group="mail", latest=True)["messages"]] == ["new"]
+    topic.claim("mail")
+    assert api("GET", path, group="mail").status == 409
+
+
 def test_message_is_refused_if_its_lock_is_lost(consoles: Consoles, name: str):
     held = consoles[0].call_api("POST", f"locks/{name}/lock")
     fence = f"/{name}/lock:{held['token']}"

@@ -18,7 +18,7 @@ from coord_core.client.resources.topic_data import OutgoingMessage, TopicMessage
 from coord_core.client.runtime.driver import Driver
 from coord_core.client.session.session import CallId, ClientSession, Outcome, SessionState
 from coord_core.client.session.subscriptions import Delivery
-from coord_core.errors import CoordError, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
+from coord_core.errors import CoordError, InvalidRequest, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.protocol.base import Owner
 from coord_core.protocol.unions import Operation, Query
 from coord_core.types import LogIndex, SubscriptionId
@@ -200,6 +200,8 @@ class GroupConsumer:
                     await self._commit(path, group, message.offset + 1)
         except RetryableError, OutcomeUnknown, LostError:
             pass  # `start` failed, or the session has ended
+        except InvalidRequest:
+            assert start == STARTS["offset"], "only an offset can be beyond the topic's end"
         await self._close(consumer)
         self._doing = ""
 

@@ -36,7 +36,7 @@ class TopicSensor(BaseSensorOperator):
     sensor starts behind it.  Messages in between that do not match are skipped for the whole group.  If a sensor is killed just
     after it found its message, that message is used up.
 
-    Raises `AirflowSensorTimeout` after `timeout`.
+    Raises `AirflowSensorTimeout` after `timeout`, and `InvalidRequest` if `start` is beyond the topic's end.
     """
 
     template_fields: Sequence[str] = ("topic", "start", "group", "key", "contains")
@@ -137,9 +137,12 @@ class TopicSensor(BaseSensorOperator):
         from coord_airflow.triggers.topic import matches
 
         status = topic.info()
-        if status is not None and status.number != self._number:
-            # The offsets of a topic that was deleted and created again start at 0.
-            self._next, self._number = 0 if self._number else self._next, status.number
+        if status is None:
+            return None
+        is_another_topic = self._number not in (0, status.number) or self._next > status.end
+        if is_another_topic:  # the offsets of a topic that was deleted and created again start at 0
+            self._next = 0
+        self._number = status.number
         self._next = max(self._next, start)
         while messages := topic.read(self._next, _BATCH_SIZE):
             for message in messages:

@@ -10,7 +10,7 @@ from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.hooks.coord import CoordHook
 from coord_core import TopicMessage
-from coord_core.errors import RetryableError
+from coord_core.errors import InvalidRequest, RetryableError
 
 if TYPE_CHECKING:
     from coord_core import AsyncDistributedTopic, TopicStatus
@@ -85,10 +85,15 @@ class TopicTrigger(BaseTrigger):
 
     async def _search_topic(self, topic: AsyncDistributedTopic, start: int) -> int:
         # Close the subscription before waiting for anything else: publishers may wait for their subscribers.
-        async with topic.subscribe(start) as messages:
-            async for message in messages:
-                if matches(message, self.key, self.contains):
-                    return message.offset
+        try:
+            async with topic.subscribe(start) as messages:
+                async for message in messages:
+                    if matches(message, self.key, self.contains):
+                        return message.offset
+        except InvalidRequest:
+            if start <= 0:
+                raise
+            return await self._search_topic(topic, 0)  # the topic that had this offset was deleted
         raise RuntimeError("the subscription ended although it was not closed")
 
     async def _committed_offset(self, topic: AsyncDistributedTopic) -> int:

@@ -114,6 +114,8 @@ class Ranges(SharedStreamProducer):
         self._hook = CoordHook(coord_conn_id)
         self._client: AsyncClient | None = None
         self._topic: AsyncDistributedTopic | None = None
+        # The first offset of the last range.
+        self._start = 0
         # Set when the last range was committed or refused.
         self._processed = asyncio.Event()
 
@@ -126,8 +128,8 @@ class Ranges(SharedStreamProducer):
                     await self._leadership.wait(client)
                 topic = self._topic = client.topic(self.topic)
                 # While this subscription is open, no other process commits for the group.
-                async with topic.subscribe("earliest", group=self.group, commit=False) as messages:
-                    start = (await anext(messages)).offset
+                async with topic.subscribe(group=self.group, commit=False) as messages:
+                    start = self._start = (await anext(messages)).offset
                     end = min(start + RANGE_MAX, await _read_end_offset(topic))
                     if self._leadership is not None and not await self._leadership.check(client):
                         continue  # Leave the group without a commit, so that the leader gets these messages.
@@ -159,7 +161,7 @@ class Ranges(SharedStreamProducer):
         assert self._topic is not None, "only ranges that were read are committed"
         while True:
             try:
-                await self._topic.commit(self.group, end)
+                await self._commit_as_consumer(self._topic, end)
                 return
             except (RetryableError, OutcomeUnknown) as error:
                 logger.warning("%s; committing again", error)
@@ -167,6 +169,20 @@ class Ranges(SharedStreamProducer):
             except _TEMPORARY_ERRORS as error:
                 logger.warning("%s; the next event repeats the messages of %s before offset %d", error, self.topic, end)
                 return
+
+    async def _commit_as_consumer(self, topic: AsyncDistributedTopic, end: int) -> None:
+        """If an outage has cost the group, claim it again.  Otherwise a second event would repeat the range."""
+        try:
+            await topic.commit(self.group, end)
+        except NotHolder:
+            claim = await topic.claim(self.group)
+            if claim is None:
+                raise
+            try:
+                if claim.committed == self._start:  # no other consumer and no seek has moved the group
+                    await topic.commit(self.group, end)
+            finally:
+                await topic.release(self.group)
 
     async def aclose(self) -> None:
         if self._client is not None:
