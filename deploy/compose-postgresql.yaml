@@ -30,7 +30,7 @@ services:
   console:
     image: coord
     build: { context: .., dockerfile: deploy/Dockerfile }
-    command: [console, --listen, ":7490"] # Visitors log in with COORD_URL.
+    command: [console, --listen, ":7490"] # Visitors log in with COORD_ADMIN_URL.
     env_file: [.env]
     ports: ["127.0.0.1:7490:7490"]
     read_only: true

@@ -12,7 +12,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-__all__ = ["CLUSTER_TOKEN", "FULL_RIGHTS", "OWN_PATHS", "ROLES", "Rights", "Role", "covering"]
+__all__ = [
+    "CLUSTER_TOKEN",
+    "FULL_RIGHTS",
+    "LISTED_PROGRAM_TOKEN",
+    "OWN_PATHS",
+    "ROLES",
+    "Rights",
+    "Role",
+    "admin_advice",
+    "covering",
+]
 
 
 class Role(IntEnum):
@@ -32,11 +42,20 @@ class Role(IntEnum):
 
 ROLES = {role.name.lower(): role for role in Role}
 
-#: The name used for the cluster-wide access token (`token_file`).  No other access token has this name.
+#: The name of the cluster's own access tokens: those in `token_file`, and the two of each secret.  No other one has this name.
 CLUSTER_TOKEN = "cluster"
+#: Lists show a secret's access token for programs under this name, which is not valid for others.
+LISTED_PROGRAM_TOKEN = "cluster/programs"
 
 #: Paths below this one belong to the cluster itself, such as `approvals`.  Even reading them needs full rights.
 OWN_PATHS = "/.coord"
+
+
+def admin_advice(token_name: str) -> str:
+    """Return the last sentence of a refusal.  Of the cluster's own access tokens, only the one for programs lacks any right."""
+    if token_name != CLUSTER_TOKEN:
+        return ""
+    return ".  This token is for programs: use COORD_ADMIN_URL, which `coord url --admin` prints on a node"
 
 
 def covering(namespaces: tuple[str, ...]) -> Callable[[str], bool]:

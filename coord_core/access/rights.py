@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
-from coord_core.access import Rights, Role, covering
+from coord_core.access import Rights, Role, admin_advice, covering
 from coord_core.protocol import (
     commands,
     elections,
@@ -178,6 +178,6 @@ def denied(rights: Rights, what: str, role: Role, where: str = "") -> Failed:
     has = ", ".join(rights.namespaces[:3]) + (" and others" if len(rights.namespaces) > 3 else "")
     message = (
         f"the token {rights.name!r} has the role {rights.role.name.lower()} for {has or 'all namespaces'}, but {what} needs "
-        f"the role {role.name.lower()}{where}.  Nothing was applied"
+        f"the role {role.name.lower()}{where}.  Nothing was applied{admin_advice(rights.name)}"
     )
     return Failed("PermissionDenied", message, {"token": rights.name, "role": role.name.lower()})

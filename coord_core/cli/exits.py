@@ -82,6 +82,8 @@ def hint_of(error: errors.CoordError) -> str:
         return ""  # give no hint about the URL: the message names the invalid option, which may come from a flag
     if error.details.get("certificate"):
         return ""  # the error message already says what to do
+    if "COORD_ADMIN_URL" in error.message:
+        return ""
     for kind, hint in _HINTS:
         if isinstance(error, kind):
             return "" if "try again" in hint and "try again" in error.message else hint

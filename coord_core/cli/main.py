@@ -14,6 +14,7 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from coord_core.cli.durations import DURATION
 from coord_core.cli.exits import CommandFailed, Exit, exit_of, hint_of
@@ -41,7 +42,7 @@ NOUNS = {
     "elect": "Run a command while this process is the leader of an election.",
     "elections": "Show elections with their leaders and candidates, and transfer leadership.",
     "group": "Join a group, list its members, and watch them change.",
-    "init": "Make the secret of a new cluster, and the URL for its programs.",
+    "init": "Make the secret of a new cluster, and its URLs for programs and administrators.",
     "install": "Run a node as a service of systemd.",
     "lock": "Run a command while holding a lock.",
     "locks": "Show who holds locks and who waits for them, and break a lock.",
@@ -54,7 +55,7 @@ NOUNS = {
     "tls": "Print the certificate of the cluster's authority, or run an authority of your own.",
     "tokens": "Edit an access file, for nodes that keep access tokens in a file.",
     "topic": "Publish and read messages of topics, and show consumer groups.",
-    "url": "Print the URL for programs again.",
+    "url": "Print the URL for programs or administrators again.",
 }
 
 #: More commands than this are not listed in a message.
@@ -136,8 +137,8 @@ Examples:
 )
 @click.option(
     "--url",
-    envvar="COORD_URL",
-    help="URL of the cluster: coord://HOST:PORT,HOST:PORT/NAMESPACE  [env: COORD_URL; default: coord://127.0.0.1:7400]",
+    envvar=("COORD_URL", "COORD_ADMIN_URL"),
+    help="URL of the cluster: coord://HOST:PORT,HOST:PORT/NAMESPACE  [env: COORD_URL, COORD_ADMIN_URL; default: coord://127.0.0.1:7400]",
 )
 @click.option("-n", "--namespace", help="Namespace of all names; overrides the one in the URL.")
 @click.option("--exact-names", is_flag=True, help="Accept names that seem to have a typo, such as a blank at the end.")
@@ -187,6 +188,7 @@ def coord(
     A DURATION is a number with a unit: 500ms, 15s, 2m or 1h30m.  Without a unit, it is in seconds.
     """
     ctx.obj = Settings(
+        is_shared_url=ctx.ensure_object(Settings).is_shared_url or ctx.get_parameter_source("url") is ParameterSource.ENVIRONMENT,
         url=url or None,
         namespace=namespace,
         exact_names=exact_names,
@@ -212,12 +214,15 @@ def _timeout_from_url(url: str | None) -> float:
     return Settings().timeout
 
 
-def run(arguments: Sequence[str] | None = None) -> int:
-    """Run one command line and return its exit code.  Errors that a user can cause are printed, not raised."""
+def run(arguments: Sequence[str] | None = None, *, is_shared_url: bool = False) -> int:
+    """Run one command line and return its exit code.  Errors that a user can cause are printed, not raised.
+
+    `is_shared_url`: --url is from a program's settings, and counts like COORD_URL.
+    """
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     escape_unprintable()
     try:
-        result = coord.main(arguments, prog_name="coord", standalone_mode=False)
+        result = coord.main(arguments, prog_name="coord", standalone_mode=False, obj=Settings(is_shared_url=is_shared_url))
         return result if isinstance(result, int) else Exit.OK
     except click.exceptions.NoArgsIsHelpError as error:
         error.show()  # `coord` without arguments prints the full help, not a one-line error

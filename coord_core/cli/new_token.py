@@ -15,6 +15,7 @@ from coord_core.cli.durations import parse_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import write_json
 from coord_core.cli.settings import Settings
+from coord_core.cli.standard_files import make_output_private
 from coord_core.text import plural
 
 if TYPE_CHECKING:
@@ -112,6 +113,8 @@ class NewToken:
             )
         if out is not None and out.exists():
             raise CommandFailed(Exit.CONFLICT, f"{out} already exists, and a program may use it; give --out a new file")
+        if out is None:
+            make_output_private()
         return cls(name, role, spaces, expires, out)
 
     @property

@@ -112,8 +112,10 @@ def own_secrets() -> OwnSecrets | None:
 
 
 def for_programs(url: ClientUrl, own: OwnSecrets) -> ClientUrl:
-    """Return the URL with the newest secret, and with all of `nodes`: COORD_URL may be from before a change."""
-    return with_secret(replace(url, addresses=addresses_of(own.config)) if own.config.nodes else url, own.secrets[-1])
+    """Return the programs' URL of the newest secret, with all of `nodes`: COORD_URL may be from before a change."""
+    if own.config.nodes:
+        url = replace(url, addresses=addresses_of(own.config))
+    return replace(with_secret(url, own.secrets[-1]), token=own.secrets[-1].program_token)
 
 
 def url_from_files(config: ServerConfig) -> ClientUrl:
@@ -132,7 +134,7 @@ def addresses_of(config: ServerConfig) -> tuple[str, ...]:
 
 
 def with_secret(url: ClientUrl, secret: Derived) -> ClientUrl:
-    """Return the URL with the token and the authority of this secret."""
+    """Return the URL with the administrators' token and the authority of this secret."""
     return replace(url, tls=True, trust=secret.trust, token=secret.token, token_file="", ca="")
 
 

@@ -16,7 +16,7 @@ from coord_core.text import escaped
 class Settings:
     """The values of the global options."""
 
-    #: The URL as given; None if neither --url nor COORD_URL is set.
+    #: The URL as given; None if none of --url, COORD_URL and COORD_ADMIN_URL is set.
     url: str | None = field(default=None, repr=False)
     namespace: str | None = None
     #: Whether to skip the check of resource names for typos.
@@ -33,6 +33,8 @@ class Settings:
     quiet: bool = False
     verbose: int = 0
     color: bool = True
+    #: Whether the URL is not from --url, but one that programs use, too.  The command then takes more rights, if it has them.
+    is_shared_url: bool = False
 
     def note(self, line: str) -> None:
         """Print a line for people on stderr; nothing with --quiet."""

@@ -16,9 +16,10 @@ from coord_core.cli.own_node import OwnSecrets, addresses_of, own_config, own_co
 from coord_core.cli.settings import Settings
 from coord_core.client.token import Token, read_tokens
 from coord_core.client.url import DEFAULT_PORT, ClientUrl, check_namespace, parse_url
+from coord_core.config.secret import PROGRAM_PREFIX, program_token_of
 from coord_core.config.stamps import ONCE, stamp_of
 from coord_core.config.validation import WILDCARDS, host_of
-from coord_core.errors import CoordError, InvalidUrl
+from coord_core.errors import CoordError, InvalidConfig, InvalidUrl
 from coord_core.typos import encode
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ def target_of(settings: Settings, *, ttl: float | None = None, own: OwnSecrets |
     """
     given = parse_url(settings.url or DEFAULT_URL)
     url = _with_node_defaults(given, settings, own)
+    if settings.is_shared_url:
+        url = _with_admin_token(url)
     url = _with_tls_options(url, settings)
     url = replace(url, timeout_ms=round(settings.timeout * 1000))
     if settings.namespace is not None:
@@ -133,6 +136,26 @@ def _with_node_defaults(url: ClientUrl, settings: Settings, own: OwnSecrets | No
             return _add_node_credentials(url, own)
     if settings.url is None:
         return _default_url()
+    return url
+
+
+def _with_admin_token(url: ClientUrl) -> ClientUrl:
+    """Replace the token for programs by the one for administrators, if this process has that of the same cluster.
+
+    The nodes and the namespace stay, so COORD_ADMIN_URL never sends a command to another cluster than COORD_URL.
+    """
+    admin = ClientUrl(())
+    with contextlib.suppress(InvalidUrl):
+        admin = parse_url(os.environ.get("COORD_ADMIN_URL", ""))
+    if not url.token and not url.token_file and url.trust and url.trust == admin.trust:
+        return replace(url, token=admin.token, token_file=admin.token_file)  # as in the command of `coord lock`
+    if not url.token.startswith(PROGRAM_PREFIX):
+        return url
+    if url.token == program_token_of(admin.token):
+        return replace(url, token=admin.token)
+    with contextlib.suppress(InvalidConfig):  # the URL works without the secret
+        if own := own_secrets():
+            return next((replace(url, token=each.token) for each in own.secrets if each.program_token == url.token), url)
     return url
 
 
@@ -194,6 +217,14 @@ def with_all_nodes(settings: Settings, url: ClientUrl) -> ClientUrl:
     if addresses is None:
         return url
     return replace(url, addresses=tuple(dict.fromkeys(addresses)))
+
+
+def nodes_without_program_token(settings: Settings, url: ClientUrl) -> str:
+    """Return the nodes that answer, and that would refuse the token for programs, as text."""
+    with contextlib.suppress(CoordError):  # `with_all_nodes` warns of this
+        answered = ask_addresses(settings, _with_oldest_secret(url)).answered
+        return ", ".join(sorted({status.node for status in answered if status.version.startswith("0.9.")}))
+    return ""
 
 
 def _with_oldest_secret(url: ClientUrl) -> ClientUrl:

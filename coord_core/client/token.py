@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 
 from coord_core.config.model import TOKENS_MAX
+from coord_core.config.secret import PROGRAM_PREFIX
 from coord_core.config.stamps import stamp_of
 from coord_core.config.text_files import Unreadable, read_text
 from coord_core.config.values import access_tokens_in
@@ -42,6 +43,8 @@ class Token:
             ways = "?token_file=FILE in the URL; --token-file or COORD_TOKEN_FILE for commands"
             return f"{node}: {reason}; name a file with it ({ways}), or use the whole URL, with the token before its '@'"
         copy = _COPY_ADVICE if reason in _UNKNOWN_TOKEN_MESSAGES and not was_valid else ""
+        if copy and self.text.startswith(PROGRAM_PREFIX):
+            copy = ".  A node with release 0.9.0 accepts only COORD_ADMIN_URL: upgrade all nodes before programs get this token"
         if reason in _UNKNOWN_TOKEN_MESSAGES:
             reason = "it was removed from the cluster" if was_valid else "the node does not know it"
         if self.file:

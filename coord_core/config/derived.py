@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from coord_core.config.issuing import CURVE, NEVER, SigningKey, authority_certificate, host_name, issue, new_key, pem_of
-from coord_core.config.secret import server_name
+from coord_core.config.secret import program_token_of, server_name
 
 #: The order of the curve P-256 (NIST SP 800-186, 3.2.1.3).
 _CURVE_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -39,8 +39,10 @@ class Derived:
         self.trust = _encode_base32(
             self._key.public_key().public_bytes(serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint)
         )
-        #: The cluster's access token, for client programs.
+        #: The cluster's access token with all rights, in COORD_ADMIN_URL.
         self.token = _encode_base32(derive("client token", 20))
+        #: The access token with the role `use`, in COORD_URL.
+        self.program_token = program_token_of(self.token)
         #: The access token that only nodes have.
         self.node_token = _encode_base32(derive("node token", 20))
         self._build_authority_certificate = _build_authority_certificate(self.trust, self._key)

@@ -29,6 +29,7 @@ HIDDEN: Final = frozenset({"token", "engine", "secret"})
 #: command that runs under a lock, as a leader, as a group member, for a message, or in a task of Celery or Airflow.
 OTHER_VARIABLES: Final = frozenset(
     {
+        "COORD_ADMIN_URL",
         "COORD_AIRFLOW_SECTION",
         "COORD_CELERY_STATE",
         "COORD_CONFIG",

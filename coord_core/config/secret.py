@@ -1,8 +1,10 @@
-"""The text of a cluster's secret, and of the key that its URL trusts.
+"""The text of a cluster's secret, of the key that its URLs trust, and of the access token for programs.
 
 This module needs no cryptography, which takes long to import.  What follows from a secret is in `derived`.
 """
 
+import base64
+import hmac
 import re
 import secrets
 import zlib
@@ -16,6 +18,8 @@ PREFIX: Final = "coord-secret-"
 SECRETS_MAX: Final = 4
 #: The value of `trust` in a URL: a public key, in base32.
 TRUST: Final = re.compile(r"[a-z2-7]{53}")
+#: The prefix of the access token for programs, by which people and commands tell it from the one for administrators.
+PROGRAM_PREFIX: Final = "use_"
 #: The prefix of a secret that ends with a checksum.  If such a secret is cut off, it cannot pass as one without a checksum.
 _CHECKED_PREFIX: Final = f"{PREFIX}v2_"
 #: A secret must be random bytes, not a password.  The clients' URL contains a public key that is derived from the secret, so anyone
@@ -54,6 +58,12 @@ def secrets_in(text: str) -> tuple[str, ...]:
 def parse_secrets(value: object) -> tuple[str, ...]:
     """Like `secrets_in`, for the value of a setting: text, or a list of TOML."""
     return secrets_in(" ".join(map(str, value)) if isinstance(value, list | tuple) else str(value))
+
+
+def program_token_of(admin_token: str) -> str:
+    """Return a cluster's access token for programs.  It follows from the one for administrators, but does not reveal it."""
+    digest = hmac.digest(admin_token.encode(), b"coord program token", "sha256")
+    return PROGRAM_PREFIX + base64.b32encode(digest[:20]).decode().lower()
 
 
 def server_name(trust: str) -> str:

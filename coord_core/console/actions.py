@@ -19,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from coord_core.access import Role
+from coord_core.access import Role, admin_advice
 from coord_core.client.for_plugins import AsyncDistributedLock, core_of
 from coord_core.console.audit import Recorder, topic_for
 from coord_core.console.login import form_of
@@ -435,7 +435,8 @@ def _check_rights(visit: Visit, rights: Rights, role: Role) -> None:
         is_allowed, where = rights.may(role), ""
     if not is_allowed:
         has = f"{rights.role.name.lower()} for {', '.join(rights.namespaces) or 'all namespaces'}"
-        raise PermissionDenied(f"The token {rights.name} has the role {has}, and this needs the role {role.name.lower()}{where}")
+        lacks = f"The token {rights.name} has the role {has}, and this needs the role {role.name.lower()}{where}"
+        raise PermissionDenied(lacks + admin_advice(rights.name))
 
 
 def _validate_form(proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:

@@ -72,7 +72,7 @@ class DetachedSessions:
     # --- commands ----------------------------------------------------------------------------------------------------------------
 
     def open(self, command: OpenDetached) -> Result:
-        failure = _check_open_command(command) or failures.check_owner(command.owner) or self.check_token(command)
+        failure = _check_open_command(command) or failures.check_owner(command.owner) or self._check_logged_token(command)
         if failure is not None:
             return failure
         attempts = self._attempts.get(command.name, [])
@@ -257,10 +257,12 @@ class DetachedSessions:
                 # any other client.
                 detached.attempts = []
 
-    def check_token(self, command: OpenDetached, *, uses_ownerless: bool = True) -> Failed | None:
+    def _check_logged_token(self, command: OpenDetached) -> Failed | None:
+        """The log does not say which of the cluster's own access tokens has sent a command, so only the leader checks these."""
+        return None if command.token_name in ("", CLUSTER_TOKEN) else self.check_token(command, uses_ownerless=True)
+
+    def check_token(self, command: OpenDetached, *, uses_ownerless: bool) -> Failed | None:
         """Return the failure if a client's access token may not continue the sessions of a name."""
-        if command.token_name in ("", CLUSTER_TOKEN):
-            return None
         for attachment in self._attempts.get(command.name, ()):
             session = self._sessions.get(attachment.session)
             if session is not None and session.token_name != command.token_name and (session.token_name or not uses_ownerless):

@@ -10,8 +10,9 @@ Rules:
 - The leader writes the access token's name into the session.  A name that the client sends is ignored.
 - An unknown session with a number above the last applied entry may belong to another client, whose answer is under way.  Or another
   node leads, and this one does not know it.  So the client is redirected.
+- The cluster's own access tokens, for programs and for administrators, have one name, and so share their sessions.
 - If a client's access token has another name than before, the answer is that its session has expired.  So it opens a new one.
-- A session without a name was opened while the cluster had only its own access token, or is in data that release 0.1.0 stored.
+- A session without a name was opened while the cluster had only its own access tokens, or is in data that release 0.1.0 stored.
   Clients with the role `use` may use it if their names come from an access file (`Rights.uses_ownerless`).
 - A client whose stored access token was changed or revoked after it connected is redirected, so that it must show it again.
 """
@@ -20,7 +21,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from coord_core.access import FULL_RIGHTS, Rights, Role
+from coord_core.access import CLUSTER_TOKEN, FULL_RIGHTS, Rights, Role
 from coord_core.access.approvals import APPROVAL_PATHS, decode
 from coord_core.access.rights import PRIVILEGED, Request, denied, narrowed, paths_of, quoted, refusal, role_for
 from coord_core.errors import SessionExpired
@@ -122,6 +123,8 @@ class RightsCheck:
     def _check_session(self, rights: Rights, command: Command, connection: int, machine: Machine) -> Failed | None:
         """Return why a client may not use the session that a command names; None if it may, or if the command names none."""
         if isinstance(command, OpenDetached):
+            if rights.are_full and rights.name == CLUSTER_TOKEN:
+                return None
             return machine.refuses_token(
                 msgspec.structs.replace(command, token_name=rights.name), uses_ownerless=rights.uses_ownerless
             )

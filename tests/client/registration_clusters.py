@@ -80,7 +80,7 @@ class ThreeProcesses:
         addresses = [f"127.0.0.1:{stack.enter_context(reserve('127.0.0.1')).getsockname()[1]}" for _ in range(3)]
         lines = coord("init", *addresses).stdout.splitlines()
         made = dict(line.split("=", 1) for line in lines if line.startswith("COORD_"))
-        self.admin_url, self._nodes = made["COORD_URL"], []
+        self.admin_url, self._nodes = made["COORD_ADMIN_URL"], []
         assert self.admin_url.startswith("coords://")
         for number, address in enumerate(addresses):
             words = ["-q", "server", "--nodes", ",".join(addresses), "--listen", address, f"--data-dir={directory}/n{number}"]

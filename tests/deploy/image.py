@@ -126,6 +126,7 @@ def check_nodes(podman: Podman, names: Sequence[str], tolerates: int) -> None:
     until(lambda: "The console is at https://" in podman("logs", f"{PROJECT}_console_1"), what="the console")
     podman.wait_healthy(f"{PROJECT}_console_1")
     assert podman("exec", nodes[1], "coord", "lock", "/jobs/nightly", "--", "echo", "done") == "done\n"
+    assert "admin" in podman("exec", nodes[1], "coord", "access", "ls"), "it has COORD_URL, but uses its secret"
     podman("exec", nodes[1], "coord", "topic", "create", "/kept")
     podman("stop", *nodes)
     codes = [podman("inspect", "--format", "{{.State.ExitCode}}", node).strip() for node in nodes]
@@ -142,7 +143,8 @@ def check_one_line(podman: Podman, folder: Path) -> None:
     [line] = [each for each in (ROOT / "deploy" / "README.md").read_text().splitlines() if each.startswith("  coord: {")]
     made = podman("run", "--rm", IMAGE, "init", "coord")
     (folder / "coord.env").write_text(f"{made}COORD_ENGINE=postgresql://postgres@db/postgres\n")
-    program = {"image": IMAGE, "entrypoint": ["sleep"], "command": ["infinity"], "environment": made.splitlines()[-1:]}
+    url = [each for each in made.splitlines() if each.startswith("COORD_URL=")]
+    program = {"image": IMAGE, "entrypoint": ["sleep"], "command": ["infinity"], "environment": url}
     database = {"image": POSTGRESQL, "tmpfs": ["/var/lib/postgresql/data"]}
     podman.write_compose_file(
         {"services": {"db": database, "app": program, "coord": yaml.safe_load(line)["coord"] | {"image": IMAGE}}}

@@ -19,7 +19,7 @@ class NewUser:
 
     def __init__(self, machines: Machines) -> None:
         self.machines = machines
-        self.secret = self.url = ""
+        self.secret = self.url = self.admin_url = ""
         #: The number of commands on each machine.
         self.typed: Counter[str] = Counter()
 
@@ -39,7 +39,7 @@ class NewUser:
         printed = self.machines[machine].run(pasted + command, retried=[Exit.UNAVAILABLE] if "status" in command else [])
         if command.startswith("coord init"):
             values = dict(line.split("=", 1) for line in printed.splitlines())
-            self.secret, self.url = values["COORD_SECRET"], values["COORD_URL"]
+            self.secret, self.url, self.admin_url = values["COORD_SECRET"], values["COORD_URL"], values["COORD_ADMIN_URL"]
         return printed
 
     def wait_for_three(self) -> None:

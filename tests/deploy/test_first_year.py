@@ -28,14 +28,15 @@ class Year:
         assert self.code("coord lock /x -- true", self.anna) == Exit.AUTH
         assert self.code("coord -n mail lock /x -- true", self.worker) == Exit.AUTH
         assert self.code("coord access add anna --role admin", self.anna) == Exit.AUTH
+        assert self.code("coord access add anna --role admin", user.url) == Exit.AUTH
 
     def page(self, heading):
         """Run the only command of a section of docs/access.md."""
         (command,) = self.user.commands("docs/access.md", heading)
-        return self.app.run(command[1], COORD_URL=self.user.url).strip()
+        return self.app.run(command[1], COORD_ADMIN_URL=self.user.admin_url).strip()
 
     def admin(self, command, url=""):
-        return self.app.run(command, COORD_URL=url or self.user.url).strip()
+        return self.app.run(command, COORD_URL=url or self.user.admin_url).strip()
 
     def code(self, command, url):
         return int(self.app.run(f"{command} >/dev/null 2>&1 && echo 0 || echo $?", COORD_URL=url))
@@ -92,6 +93,7 @@ def test_first_year_on_three_machines(user):
         user.machines[machine].run(f"sed -i 's/^nodes = .*/nodes = \"{nodes}\"/' /etc/coord/coord.toml")
     user.wait_for_three()
     user.url = user.type("h1", "coord url").strip()
+    user.admin_url = user.type("h1", "coord url --admin").strip()
     assert f"@{nodes}?" in user.url
     assert year.code("coord status", year.thief.replace("10.0.0.1,10.0.0.2,10.0.0.3", "10.0.0.4")) == Exit.AUTH
     year.check_holders()

@@ -23,7 +23,7 @@ def production_node(directory: Path, environment: dict[str, str] | None = None) 
     secrets, secret = directory / "secrets", new_secret()
     secrets.mkdir()
     (secrets / "secret").write_text(secret)
-    (secrets / "token").write_text(Derived(secret).token)
+    (secrets / "token").write_text(Derived(secret).program_token)
     with reserve("127.0.0.1") as port:
         address = f"127.0.0.1:{port.getsockname()[1]}"
         words = [*COORD, "-q", "server", "--nodes", address, "--data-dir", str(directory / "n1"), f"--secret-file={secrets}/secret"]

@@ -40,8 +40,8 @@ Examples:
 def access() -> None:
     """Give each program and person an access token, with a role and namespaces.
 
-    The cluster stores the hashes of the tokens, so there is no file to copy and nothing to restart.  These commands need an
-    administrator's URL, or root on a node.
+    The cluster stores the hashes of the tokens, so there is no file to copy and nothing to restart.  These commands need
+    COORD_ADMIN_URL, or root on a node.
 
     docs/access.md explains the roles.
     """
@@ -100,7 +100,7 @@ def add(settings: Settings, /, token_only: bool, **options: Any) -> None:
 def ls(settings: Settings) -> None:
     """List all access tokens that the nodes accept, and show which are in use.
 
-    SOURCE is `cluster`, `file` for an access file, or `settings` for the cluster's own token, which comes from the nodes' secret or
+    SOURCE is `cluster`, `file` for an access file, or `settings` for the cluster's own tokens, which come from the nodes' secret or
     token file.  CLIENTS counts open connections; "old" ones do not use the name's newest token.  Nodes forget the last use when
     they restart.  This command does not count as a use.
     """
@@ -137,11 +137,11 @@ def revoke(settings: Settings, name: str, old: bool) -> None:
       5  there is no such name
       6  an access file still has the name, or may have it
     """
-    from coord_core.access import CLUSTER_TOKEN
+    from coord_core.access import CLUSTER_TOKEN, LISTED_PROGRAM_TOKEN
     from coord_core.access.entries import to_review
     from coord_core.protocol.access import RevokeAccess
 
-    if name == CLUSTER_TOKEN:
+    if name in (CLUSTER_TOKEN, LISTED_PROGRAM_TOKEN):
         advice = 'see "Change the secret" in docs/maintenance.md'
         raise CommandFailed(Exit.USAGE, f"the cluster's own token ends only with the nodes' secret or token file: {advice}")
     cluster = _Cluster(settings)

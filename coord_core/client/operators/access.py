@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from coord_core.access import admin_advice
 from coord_core.client.operators.status import ask_cluster, check_single_cluster
 from coord_core.client.runtime.tls import tls_of
 from coord_core.client.token import Token, read_tokens
@@ -98,7 +99,8 @@ def _check_answers(cluster: ClusterReport) -> None:
     check_single_cluster(cluster)
     known = cluster.leader or cluster.answered[0]
     if known.token_role != "admin" or known.token_namespaces:
-        raise PermissionDenied(f"the token {known.token_name!r} does not have the role admin for all namespaces")
+        lacks = f"the token {known.token_name!r} does not have the role admin for all namespaces"
+        raise PermissionDenied(lacks + admin_advice(known.token_name))
     if not (pages := _pages(cluster)):
         raise UnsupportedVersion("the nodes are too old for this client: upgrade them")
     if not all(page.needs_token for page in pages.values()):

@@ -20,7 +20,7 @@ from pathlib import Path
 from ssl import SSLContext
 from typing import Literal
 
-from coord_core.access import CLUSTER_TOKEN, FULL_RIGHTS, Rights, Role
+from coord_core.access import CLUSTER_TOKEN, FULL_RIGHTS, LISTED_PROGRAM_TOKEN, Rights, Role
 from coord_core.access.entries import HEX_32, fingerprint, hash_of, show_time
 from coord_core.config import ServerConfig, certificate_error
 from coord_core.config.access import END, NamedToken, hash_of_entries, is_complete, parse_access, read_access_text
@@ -39,6 +39,9 @@ type _ListenerKind = Literal["for_clients", "for_nodes", "for_all"]
 #: programs switch to tokens of an access file and keep their sessions.
 _CLUSTER_TOKEN_RIGHTS = Rights(CLUSTER_TOKEN, Role.ADMIN)
 _ROTATING_TOKEN_RIGHTS = Rights(CLUSTER_TOKEN, Role.ADMIN, owns_sessions=False)
+#: The rights of a secret's access token for programs.  It has the same name, so a session continues from one token to the other.
+_PROGRAM_RIGHTS = Rights(CLUSTER_TOKEN, Role.USE)
+_OWNERLESS_PROGRAM_RIGHTS = Rights(CLUSTER_TOKEN, Role.USE, owns_sessions=False)
 
 _NOTHING_STORED = AccessView(NO_STATE.table, Freshness.CURRENT)
 
@@ -268,8 +271,12 @@ class Credentials:
 
     @property
     def _own_hashes(self) -> tuple[str, ...]:
-        """The hashes of the cluster's own access tokens for clients, the newest last: a token file has it in its first line."""
+        """The hashes of the cluster's own access tokens with all rights, the newest last: a token file has it first."""
         return (*reversed(self._tokens.cluster.values()), *(each.token_hash for each in self.secrets))
+
+    @property
+    def _program_hashes(self) -> tuple[str, ...]:
+        return tuple(each.program_token_hash for each in self.secrets)
 
     @property
     def fingerprints(self) -> tuple[str, ...]:
@@ -280,6 +287,8 @@ class Credentials:
         """Yield all names that this node knows, each with its source."""
         if own := self._own_hashes:
             yield AccessEntry(CLUSTER_TOKEN, "admin", (), own), IN_SETTINGS
+        if of_programs := self._program_hashes:
+            yield AccessEntry(LISTED_PROGRAM_TOKEN, "use", (), of_programs), IN_SETTINGS
         yield from ((entry, IN_CLUSTER) for entry in self.stored().table.by_name.values())
         yield from ((entry, IN_FILE) for entry in self._tokens.entries)
 
@@ -315,8 +324,8 @@ class Credentials:
         """Raise `AuthenticationFailed` if this is not the cluster's token, which nodes need."""
         of_nodes = [*self._tokens.cluster.values(), *(each.node_token_hash for each in self.secrets)]
         if of_nodes and not _matches_any_hash(hash_of(shown), of_nodes):
-            if _matches_any_hash(hash_of(shown), [each.token_hash for each in self.secrets]):
-                raise AuthenticationFailed("this token is from the URL for programs, but a node needs the secret", wrong_token=True)
+            if _matches_any_hash(hash_of(shown), [*self._program_hashes, *(each.token_hash for each in self.secrets)]):
+                raise AuthenticationFailed("this token is from a URL for clients, but a node needs the secret", wrong_token=True)
             entry = self._tokens.named.get(hash_of(shown))
             if entry is None:
                 raise _authentication_error(shown)
@@ -343,11 +352,11 @@ class Credentials:
         """
         if not self.need_token:
             return FULL_RIGHTS
-        (table, freshness), own = self.stored(), self._own_hashes
-        if _matches_any_hash(shown, [*own, *(each.node_token_hash for each in self.secrets)]):
-            if self._config.access_file is None:
-                return _CLUSTER_TOKEN_RIGHTS if table.revision else FULL_RIGHTS
-            return _CLUSTER_TOKEN_RIGHTS if len(own) == 1 else _ROTATING_TOKEN_RIGHTS
+        if _matches_any_hash(shown, [*self._own_hashes, *(each.node_token_hash for each in self.secrets)]):
+            return self._admin_rights()
+        if _matches_any_hash(shown, [*self._program_hashes]):
+            return _PROGRAM_RIGHTS if self._admin_rights().owns_sessions else _OWNERLESS_PROGRAM_RIGHTS
+        table, freshness = self.stored()
         if (named := self._tokens.named.get(shown)) is not None:
             _check_not_expired(named.as_entry())
             return named.rights
@@ -362,6 +371,11 @@ class Credentials:
             why = "it has no leader" if freshness is Freshness.LEADERLESS else "it is not up to date"
             raise Unavailable(f"this node does not know the token, which is wrong or new: {why}")
         return None
+
+    def _admin_rights(self) -> Rights:
+        if self._config.access_file is None:
+            return _CLUSTER_TOKEN_RIGHTS if self.stored().table.revision else FULL_RIGHTS
+        return _CLUSTER_TOKEN_RIGHTS if len(self._own_hashes) == 1 else _ROTATING_TOKEN_RIGHTS
 
 
 def unix_ms() -> int:

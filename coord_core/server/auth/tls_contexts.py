@@ -46,6 +46,7 @@ class FromSecret:
         self.derived = Derived(secret)
         self.server_name = server_name(self.derived.trust)
         self.token_hash, self.node_token_hash = hash_of(self.derived.token), hash_of(self.derived.node_token)
+        self.program_token_hash = hash_of(self.derived.program_token)
         addresses = (config.advertise, config.peer_advertise, config.listen, config.peer_listen, config.http)
         hosts = [*config.tls.hosts, *(host for host in map(host_of, addresses) if host and host not in WILDCARDS)]
         lifetime = timedelta(milliseconds=config.tls.lifetime_ms)

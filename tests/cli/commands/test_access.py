@@ -98,7 +98,7 @@ async def test_list_shows_use_without_counting_itself_or_writing_to_the_log(star
     index = node.status().last_index
     assert (await listed())["anna", "cluster"]["last_use"] is None
     await coord("--url", url, "status")
-    assert all(row["last_use"] for row in (await listed()).values())
+    assert [name for (name, _), row in (await listed()).items() if not row["last_use"]] == ["cluster/programs"]
     assert node.status().last_index == index
 
 
@@ -111,7 +111,7 @@ async def test_file_is_imported_and_retired_while_its_program_holds_a_lock(start
         assert "access file of n1" in (await coord("access", "add", "a", code=Exit.CONFLICT)).stderr
         assert "3 imported" in (await coord("access", "import", "tokens.toml")).stderr
         assert "3 stored already" in (await coord("access", "import", "tokens.toml")).stderr
-        assert len(await listed()) == 7
+        assert len(await listed()) == 8
         assert "access file of n1" in (await coord("access", "revoke", "a", code=Exit.CONFLICT)).stderr
         assert "cluster stores it" in (await coord("tokens", "revoke", "b", code=Exit.CONFLICT)).stderr
         await add("worker", "--role", "admin", command="tokens")
@@ -120,7 +120,7 @@ async def test_file_is_imported_and_retired_while_its_program_holds_a_lock(start
         node.read_credentials()
         await until_async(lambda: not node._credentials._tokens.named)
         assert (await client.lock("/x").holder()).token == grant.token
-    assert [name for name, _ in await listed()] == ["b", "cluster", "worker"]
+    assert [name for name, _ in await listed()] == ["b", "cluster", "cluster/programs", "worker"]
 
 
 async def test_tokens_of_a_revoked_administrator_are_listed_for_review(start):
@@ -147,7 +147,7 @@ async def test_failed_command_leaves_neither_a_file_nor_a_token(start, tmp_path)
     await coord("access", "add", "anna", "--role", "read", "--out", "missing/token", code=Exit.FAILED)
     await coord("access", "add", "anna", "--role", "read", "-n", "x" * 600, "--out", "token", code=Exit.FAILED)
     await coord("access", "revoke", "cluster", code=Exit.USAGE)
-    assert (len(await listed()), (tmp_path / "token").exists()) == (1, False)
+    assert (len(await listed()), (tmp_path / "token").exists()) == (2, False)
     limited = await add("shop", "--role", "admin", "-n", "/shop")
     await coord("--url", limited, "access", "add", "shop", "-n", "/mail", code=Exit.AUTH)
 

@@ -79,7 +79,8 @@ def test_init_prints_a_new_secret_and_its_url(coord, monkeypatch: pytest.MonkeyP
     values = dict(line.split("=", 1) for line in coord("init", "n1=10.0.0.1,[2001:db8::2]:7500", "h3").splitlines())
     url, secret = parse_url(values.pop("COORD_URL")), Derived(values["COORD_SECRET"])
     assert url.addresses == ("10.0.0.1:7400", "[2001:db8::2]:7500", "h3:7400")
-    assert (url.tls, url.trust, url.token) == (True, secret.trust, secret.token)
+    assert (url.tls, url.trust, url.token) == (True, secret.trust, secret.program_token)
+    assert parse_url(values["COORD_ADMIN_URL"]).token == secret.token
     assert load_config(environ=values).founders == ("n1", "2001-db8--2-7500", "h3")
     assert json.loads(coord("init", "h1", "-o", "json"))["secret"] != values["COORD_SECRET"]
     for name, value in values.items():

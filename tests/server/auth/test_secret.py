@@ -98,6 +98,8 @@ def test_secret_gives_the_same_key_and_tokens_in_every_release() -> None:
     found = Derived(A)
     assert (found.trust, found.token, found.node_token) == KNOWN
     assert [base64.b32decode(each.upper()) for each in KNOWN[1:]] == [hkdf("client token", 20), hkdf("node token", 20)]
+    of_programs = hmac.digest(KNOWN[1].encode(), b"coord program token", "sha256")[:20]
+    assert found.program_token == f"use_{base64.b32encode(of_programs).decode().lower()}"
     order = 2**256 - 2**224 + 2**192 - 89188191075325690597107910205041859247
     key = ec.derive_private_key(int.from_bytes(hkdf("authority", 40)) % (order - 1) + 1, ec.SECP256R1())
     for pem in (found.authority, authority_of(found.trust)):
@@ -161,6 +163,7 @@ async def test_program_with_the_url_cannot_join_as_a_node(nodes: Nodes, ports: d
             (secret.node_token, "forged"),
             (secret.node_token, B),
             (secret.token, A),
+            (secret.program_token, A),
         ]:
             assert not isinstance(await answer(role, token, certificate), Welcome), (role, certificate)
     assert [each.name for each in node.status().members] == ["n1"]

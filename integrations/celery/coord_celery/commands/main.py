@@ -51,7 +51,7 @@ def forwarded(noun: str) -> click.Command:
     @click.pass_context
     def command(ctx: click.Context, arguments: tuple[str, ...]) -> None:
         words = with_lock_path(ctx, arguments) if noun in _NOUNS_WITH_KEYS else arguments
-        ctx.exit(run(["--url", ctx.obj.app.coord_link.settings.url, noun, *words]))
+        ctx.exit(run(["--url", ctx.obj.app.coord_link.settings.url, noun, *words], is_shared_url=True))
 
     return command
 
