@@ -170,7 +170,8 @@ class DiskFull(RetryableError):
 class OutcomeUnknown(CoordError):
     """The request was sent, but its answer did not come. It may or may not have been applied.
 
-    Read the current state before you try again. A release is sent until the cluster confirms it; do not repeat it.
+    Read the current state before you try again: a later read of this client shows whether it was applied, or raises `Unavailable`.
+    A release is sent until the cluster confirms it; do not repeat it.
     """
 
 

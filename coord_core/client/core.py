@@ -120,8 +120,6 @@ class Core:
         #: The consumer groups of which this client is the exclusive consumer, as far as it knows. The key is the path and the group
         #: name.
         self.claimed: dict[tuple[str, str], OwnClaim] = {}
-        #: The consumer groups for which a commit may still take effect, although its caller has left.  See `claimed` for the form.
-        self.unconfirmed_commits: set[tuple[str, str]] = set()
         #: Maps a path and a consumer group name to the state that this client's consumers of that group share.
         self.sharing: weakref.WeakValueDictionary[tuple[str, str], Any] = weakref.WeakValueDictionary()
         #: The read-write lock grants of each task or thread in this session, by full path and `callers.job_of`.

@@ -6,20 +6,24 @@ Any other node redirects the clients to the leader.
 
 import random
 from collections import deque
-from itertools import count, repeat
+from collections.abc import Container
+from itertools import chain, count, repeat
+from typing import get_args
 
 import msgspec
 
 from coord_core.access import Rights
+from coord_core.access.rights import paths_of
 from coord_core.errors import CoordError, UnsupportedVersion
 from coord_core.machine import VERSION_MAX, Machine
 from coord_core.machine.base.bounds import WINDOW_CONTROL_MAX
 from coord_core.machine.base.versions import VERSION_LIMITED_LEASES, VERSION_TERM_NONCE
 from coord_core.protocol.commands import OpenDetached, OpenSession, SetMachineVersion, leaders_part
+from coord_core.protocol.elections import ElectionEnter
 from coord_core.protocol.messages import Redirect, Reply, ServerMessage
 from coord_core.protocol.results import Failed
 from coord_core.protocol.topics import TopicAppend, TopicPublish
-from coord_core.protocol.unions import Call, Command
+from coord_core.protocol.unions import Call, Command, Waiting
 from coord_core.protocol.upgrades.optional_fields import without_optional_fields
 from coord_core.protocol.upgrades.upgrade_errors import not_known, refusal
 from coord_core.protocol.upgrades.versions import TABLE
@@ -47,6 +51,8 @@ from coord_core.wire.codec import decode_command, encode_command
 RESENT_MAX = 2 * WINDOW_CONTROL_MAX
 
 _PUBLISH_OPERATIONS = frozenset({TopicPublish, TopicAppend})
+#: A holder's check of its lock or leadership does not wait for these requests of others.
+_QUEUEING_OPERATIONS = frozenset({*get_args(Waiting), ElectionEnter})
 
 #: Maximum number of empty entries that a leader appends in one loop iteration.
 FILLERS_PER_TURN = 4_096
@@ -93,6 +99,8 @@ class Proposals:
         self._loss_index = LogIndex(0)
         #: The last value of `_log_target` that was logged, with a `LogFills` event.
         self._logged_target = LogIndex(0)
+        #: Whether a connection has closed that may have a command here.
+        self.may_be_abandoned = False
 
     # --- requests ----------------------------------------------------------------------------------------------------------------
 
@@ -140,6 +148,19 @@ class Proposals:
         if self._rights_check.commands([proposal], machine):
             self._pending.expect(command.attachment, command.request, proposal.origin)
         return True
+
+    def abandoned_paths(self, connections: Container[int]) -> set[str]:
+        """Return the paths of unapplied writes whose connections have closed.  `connections`: the open ones."""
+        paths: set[str] = set()
+        if not self.may_be_abandoned:
+            return paths
+        for proposal in chain(self._control.waiting, self._commands.waiting, (each[-1] for each in self._proposed)):
+            if proposal.origin.connection in connections or proposal.kind in _QUEUEING_OPERATIONS:
+                continue
+            if type(proposal.command) is Call:
+                paths.update(paths_of(proposal.command.operation))
+        self.may_be_abandoned = bool(paths)
+        return paths
 
     def fill_log(self, until: LogIndex) -> None:
         """A node that replaces its state has had entries up to `until`: fill the log with empty ones up to there.

@@ -12,6 +12,9 @@ A turn takes SERVED_PER_TURN requests of a round.  The rest follows in the next 
 
 A confirmed query may be answered from any later state.  So queries wait in `ConfirmedQueries`, where a burst of them delays neither
 keep-alives nor the next round.  A turn answers them up to QUERY_COST_PER_TURN, which counts the size of the answers.
+
+A client that has left may have a write that is not applied yet.  A query of its path waits for that write, because it may come from
+the next command of a script that wants to learn the write's outcome (ADR 149).
 """
 
 from collections import OrderedDict, deque
@@ -19,6 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from coord_core.access import FULL_RIGHTS, Rights
+from coord_core.access.rights import paths_of
 from coord_core.protocol.counters import CounterGet
 from coord_core.protocol.locks import LockList, SessionList
 from coord_core.protocol.messages import ServerMessage
@@ -147,13 +151,15 @@ class ConfirmedQueries:
 
 
 class Reads:
-    __slots__ = ("_confirmed_at", "_gathering", "_is_urgent", "_next_ms", "_round", "_running", "_work", "queries")
+    __slots__ = ("_confirmed_at", "_gathering", "_held", "_is_urgent", "_next_ms", "_round", "_running", "_work", "queries")
 
     def __init__(self, work: Work) -> None:
         self._work = work
         self.queries = ConfirmedQueries(work)
         self._gathering: list[WaitingRead] = []
         self._running: list[WaitingRead] = []
+        #: Confirmed queries that wait for the write of a client that has left.
+        self._held: list[WaitingRead] = []
         #: Whether a read that cannot wait is queued for the next read-index round; if not, that round starts at `_next_ms` or
         #: later.
         self._is_urgent = False
@@ -164,12 +170,12 @@ class Reads:
         self._confirmed_at: LogIndex | None = None
 
     def __len__(self) -> int:
-        return len(self._gathering) + len(self._running) + len(self.queries)
+        return len(self._gathering) + len(self._running) + len(self._held) + len(self.queries)
 
     def add(self, item: WaitingRead, *, can_wait: bool = False) -> bool:
         """Add an item to the next round; False if too many are waiting.  `can_wait`: for up to KEEP_ALIVES_GATHER_MS."""
         # Confirmed queries may wait for seconds, and must not keep a lease from being renewed.
-        if len(self) - (0 if type(item) is QueryRead else len(self.queries)) >= READS_MAX:
+        if len(self) - (0 if type(item) is QueryRead else len(self.queries) + len(self._held)) >= READS_MAX:
             return False
         self._gathering.append(item)
         self._is_urgent = self._is_urgent or not can_wait
@@ -204,9 +210,29 @@ class Reads:
             self._work.add(Reads)
         return items
 
+    def hold(self, items: list[WaitingRead], abandoned_paths: Callable[[], set[str]]) -> list[WaitingRead]:
+        """Return the confirmed items to answer now.  Keep the queries of paths that have a write of a client that has left."""
+        if not self._held and not any(type(item) is QueryRead for item in items):
+            return items
+        paths = abandoned_paths()
+        items, self._held = self._held + items, []
+        if not paths:
+            return items
+        due: list[WaitingRead] = []
+        for item in items:
+            is_held = type(item) is QueryRead and not paths.isdisjoint(paths_of(item.query))
+            (self._held if is_held else due).append(item)
+        return due
+
+    def applied(self) -> None:
+        """The machine has applied entries, for which queries may have waited."""
+        if self._held:
+            self._work.add(Reads)
+
     def drain(self) -> list[WaitingRead]:
         """Remove and return all items: their clients must be redirected to the next leader."""
-        items = [*self.queries.drain(), *self._running, *self._gathering]
+        items = [*self.queries.drain(), *self._held, *self._running, *self._gathering]
+        self._held = []
         self._running = []
         self._gathering = []
         self._is_urgent = False

@@ -415,6 +415,7 @@ class Replica:
         self._connections.discard(connection)
         self._notifications.connection_closed(connection)
         self._reads.queries.connection_closed(connection)
+        self._proposals.may_be_abandoned = True
 
     def leader_connection_lost(self, peer: NodeId) -> None:
         """The connection to `peer` closed.  If `peer` leads, this node can campaign without an election timeout."""
@@ -606,6 +607,7 @@ class Replica:
         work = self._work
         if work.take(Reads) and self._leader_state is not None:
             items = self._rights_check.reads(self._reads.take(self._applied), self.machine)
+            items = self._reads.hold(items, lambda: self._proposals.abandoned_paths(self._connections))
             effects.replies += self._leader_state.answer(items, self._fetches, now_ms, lease_ms)
         if work.take(Notifications):
             effects.pushes += self._notifications.take_redirects(self._membership.leader_address())
@@ -886,6 +888,7 @@ class Replica:
         if not index % COMPARE_EVERY:
             self._record_state_hash(index)
         self._raft.applied(index)
+        self._reads.applied()
 
     def _apply_raft_entry(self, entry: Entry, now_ms: int, lease_ms: int, effects: Effects) -> None:
         """Apply an entry of consensus: a change of the members, or an empty one, such as the first entry of a leader."""

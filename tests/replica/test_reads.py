@@ -6,7 +6,7 @@ import pytest
 
 from coord_core.protocol.locks import LockList
 from coord_core.protocol.messages import Ask, KeepAlive, Told
-from coord_core.protocol.values import ValueGet
+from coord_core.protocol.values import ValueGet, ValueSet
 from coord_core.raft.config import RaftConfig
 from coord_core.raft.outbox import Persist
 from coord_core.replica import Effects, Replica, ReplicaConfig
@@ -15,7 +15,7 @@ from coord_core.replica.pending_requests import Origin
 from coord_core.replica.reads import ExpiryCheck, QueryRead, Reads, Renewal, WaitingRead
 from coord_core.replica.work import Work
 from coord_core.types import LogIndex, NodeId, SessionId
-from tests.replica.harness import TICK_MS, Driver, restored
+from tests.replica.harness import TICK_MS, Driver, call, restored
 
 FIRST, SECOND = QueryRead(Origin(1, 1), ValueGet("/a")), Renewal(Origin(1, 2), SessionId(5), 1)
 
@@ -176,3 +176,24 @@ def test_read_over_the_limit_is_refused_as_busy_and_earlier_ones_are_served(monk
     first, second, third = (driver.answers[1, seq] for seq in (100, 101, 102))
     assert (type(first), type(second)) == (Told, Told)
     assert third.result.code == "Busy"
+
+
+@pytest.mark.parametrize("has_left", [True, False])
+def test_query_waits_only_for_a_write_to_its_path_by_a_client_that_has_left(has_left):
+    """The next command of a script is another client."""
+    driver = Driver()
+    leader = driver.replicas[driver.elect()]
+    session = driver.open(1, ttl_ms=60_000)
+    driver.stuck_disks.add(1)
+    driver.submit(1, 1, 2, call(session, 1, ValueSet("/a", b"new")))
+    driver.settle()
+    if has_left:
+        leader.connection_closed(1)
+    leader.request(2, Ask(1, ValueGet("/a")))
+    leader.request(2, Ask(2, ValueGet("/b")))
+    driver.settle()
+    assert (2, 2) in driver.answers
+    assert ((2, 1) in driver.answers) is not has_left
+    driver.unstick(1)
+    driver.settle()
+    assert (driver.answers[2, 1].answer.value == b"new") is has_left

@@ -211,6 +211,7 @@ class Cluster:
         app_rng = simulator.stream("pending")
         self.shared_records = SharedRecords(
             *told,
+            effects=all_checks.applied.effects,
             parking=all_checks.parking,
             jobs=all_checks.jobs,
             app=App(all_checks.pending, draw_settings(app_rng), app_rng, lambda: simulator.now_us // MILLISECOND),

@@ -287,10 +287,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
     def committed(self, group: str) -> int | None:
         """Return the offset of the next message for a group; None if it has committed nothing.
 
-        If a `commit` of this client has ended with an unknown outcome, this waits until it is known.
-
         Raises:
-            Unavailable: The cluster did not answer, or the outcome is not known yet; try again.
+            Unavailable: The cluster did not answer; try again.
         """
         return self._client.run(lambda: self._inner.committed(group))
 

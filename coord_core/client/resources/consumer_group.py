@@ -10,7 +10,7 @@ Rules:
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coord_core.client.core import Core, OwnClaim
@@ -19,10 +19,7 @@ from coord_core.errors import (
     CoordError,
     NotFound,
     NotHolder,
-    OutcomeUnknown,
-    RetryableError,
     SessionExpired,
-    Unavailable,
 )
 from coord_core.protocol.base import Owner
 from coord_core.protocol.topics import (
@@ -46,8 +43,6 @@ type _Change = TopicClaim | TopicCommit | TopicRelease
 
 #: A wildcard topic number, which matches any topic at the path.
 ANY = TopicNumber(0)
-#: A number that matches no topic.  A topic's number is the index of the entry that creates it, and a session is opened before that.
-_NO_TOPIC = TopicNumber(1)
 
 
 class Position(NamedTuple):
@@ -73,9 +68,7 @@ class Sharing:
     For the cluster they are one process, so the client itself lets only one of them have the group.
     """
 
-    def __init__(self, watching_commit: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext) -> None:
-        #: See `ConsumerGroup.watching_commit`.  A parking lot needs none, because no call returns its position.
-        self.watching_commit = watching_commit
+    def __init__(self) -> None:
         #: This lock is held while a consumer acquires the group, or commits and releases it.
         self.turn = asyncio.Lock()
         #: Returns the consumer that has acquired the group last.
@@ -109,7 +102,7 @@ class ConsumerGroup:
     @property
     def sharing(self) -> Sharing:
         """The state that this client's consumers of the group share."""
-        sharing: Sharing = self._client.sharing.setdefault(self._key, Sharing(self.watching_commit))
+        sharing: Sharing = self._client.sharing.setdefault(self._key, Sharing())
         return sharing
 
     async def claim(self, *, takeover: bool = False, origin: Position | None = None) -> Claim | None:
@@ -190,28 +183,12 @@ class ConsumerGroup:
             advice = "subscribe or claim it again, and read from its position"
             raise NotHolder(f"this process has lost the group {self._name}: {advice}", group=self._name)
         topic = topic or self._claimed_topic()
-        follows_unconfirmed = self._key in self._client.unconfirmed_commits
         result = await self._apply_change(TopicCommit(self._full_path, self._name, offset, False, topic, missed, self.token))
         assert isinstance(result, Committed)
-        if follows_unconfirmed:
-            self._client.unconfirmed_commits.discard(self._key)
         return result.offset
 
-    @contextlib.contextmanager
-    def watching_commit(self) -> Iterator[None]:
-        """Return a context for a program's own commit.  If the commit's outcome is unknown, `committed` waits until it is known."""
-        try:
-            yield
-        except OutcomeUnknown, asyncio.CancelledError:
-            self._client.unconfirmed_commits.add(self._key)
-            raise
-
     async def committed(self) -> int | None:
-        """Return the position, once it is certain whether the program's last commit counts."""
         state = await self._fetch_state()
-        if self._key in self._client.unconfirmed_commits:
-            await self._wait_for_earlier_writes()
-            state = await self._fetch_state()
         return next((group.committed for group in state.groups if group.name == self._name), None)
 
     async def release(self, *, only_new: bool = False) -> None:
@@ -240,16 +217,6 @@ class ConsumerGroup:
     def _claimed_topic(self) -> TopicNumber:
         own = self._claimed.get(self._key)
         return ANY if own is None else own.topic
-
-    async def _wait_for_earlier_writes(self) -> None:
-        """Write an entry that changes nothing.  A read can overtake a commit that the leader is still writing, but this cannot."""
-        try:
-            await self._apply_change(TopicRelease(self._full_path, self._name, _NO_TOPIC))
-        except NotFound:
-            pass
-        except (OutcomeUnknown, SessionExpired, RetryableError) as error:
-            raise Unavailable(f"it is not known yet whether the last commit of {self._name} was stored; try again") from error
-        self._client.unconfirmed_commits.discard(self._key)
 
     async def _fetch_state(self) -> TopicState:
         state: TopicState = await self._client.driver().ask(TopicInfo(self._full_path))

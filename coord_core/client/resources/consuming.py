@@ -418,8 +418,7 @@ class Consumer[M](AsyncIterator[M]):
             CoordError: As every call does.
         """
         try:
-            with self._source.sharing.watching_commit():
-                await self._commit_without_rewind()
+            await self._commit_without_rewind()
         except BaseException:
             self._note_failed_commit()
             raise

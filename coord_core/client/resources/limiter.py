@@ -146,7 +146,8 @@ class AsyncRateLimiter(Handle):
             error_text = f"permits must be at most {self.burst}, the burst of this rate limiter, not {amount}"
             raise InvalidRequest(error_text, field="permits")
         operation = RateAcquire(self._full_path, wait_ms, amount, self._permits, self._per_ms, self.burst)
-        call, future = driver.call(operation)
+        driver.check_loop()
+        call, future = driver.submit(operation)
         if wait_ms != 0:
             self._waiting.add(call)
         try:

@@ -564,13 +564,16 @@ class AsyncLockHandle(Handle, ABC):
         release: Releasing = kind(self._full_path, grant.token, *fields)
         if done is not None:
             release = ReleaseFor(release, *done)  # type: ignore[arg-type]  # read-write locks are taken for no job
-        answer = driver.submit(release, can_wait=not wait)[1]
+        call, answer = driver.submit(release, can_wait=not wait)
         turn = driver.turn()
         if not wait:
             answer.add_done_callback(partial(self._log_failure, driver, grant, turn))
             return
         try:
             await answer
+        except asyncio.CancelledError:
+            driver.session.doubt(call)
+            raise
         except RELEASE_ERRORS as error:
             if (meaning := translate_release_error(error, self.path, grant.token, turn)) is not error:
                 raise meaning from error

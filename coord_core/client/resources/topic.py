@@ -438,10 +438,9 @@ class AsyncDistributedTopic(Handle):
             InvalidRequest: The offset is behind the end of the topic.
         """
         consumers = self._consumer_group(group)
-        with consumers.watching_commit():
-            if isinstance(offset, TopicMessage):
-                return await consumers.commit(offset.offset + 1, topic=TopicNumber(offset.topic_number))
-            return await consumers.commit(check_int("offset", offset))
+        if isinstance(offset, TopicMessage):
+            return await consumers.commit(offset.offset + 1, topic=TopicNumber(offset.topic_number))
+        return await consumers.commit(check_int("offset", offset))
 
     async def seek(self, group: str, to: From | TopicMessage) -> int:
         """Let a group continue from another place, forward or back; return the offset.
@@ -471,10 +470,8 @@ class AsyncDistributedTopic(Handle):
     async def committed(self, group: str) -> int | None:
         """Return the offset of the next message for a group; None if it has committed nothing.
 
-        If a `commit` of this client has ended with an unknown outcome, this waits until it is known.
-
         Raises:
-            Unavailable: The cluster did not answer, or the outcome is not known yet; try again.
+            Unavailable: The cluster did not answer; try again.
         """
         return await self._consumer_group(group).committed()
 

@@ -159,12 +159,10 @@ class Driver:
 
     # --- calls -------------------------------------------------------------------------------------------------------------------
 
-    def call(
-        self, operation: Operation, order: Hashable | None = None, *, can_wait: bool = False
-    ) -> tuple[CallId, asyncio.Future[Any]]:
-        """Submit an operation; the future gets its result or error. `can_wait`: see `Submit`."""
+    def call(self, operation: Operation, order: Hashable | None = None) -> tuple[CallId, asyncio.Future[Any]]:
+        """Submit an operation; the future gets its result or error. It goes on if the caller is cancelled."""
         self.check_loop()
-        return self.submit(operation, order, can_wait=can_wait)
+        return self._doubt_if_cancelled(*self.submit(operation, order))
 
     async def run(
         self,
@@ -193,15 +191,17 @@ class Driver:
         caller: Hashable | None = None,
         within: tuple[int, ...] = (),
     ) -> tuple[CallId, asyncio.Future[Any]]:
-        """`call`, for callers that have called `check_loop` before. `caller`: see `Request`."""
+        """`call`, for callers that call `check_loop` before, and handle a cancellation. The arguments are those of `Request`."""
         call = self.session.call(operation, None, order=order, can_wait=can_wait, caller=caller, within=within)
         future = self._futures[call] = self.loop.create_future()
         self._flush_soon()
         return call, future
 
-    def ask(self, query: Query, order: Hashable | None = None, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
+    def ask(
+        self, query: Query, order: Hashable | None = None, *, timeout_ms: int | None = None, overtakes: bool = False
+    ) -> asyncio.Future[Any]:
         self.check_loop()
-        return self._create_future(self.session.ask(query, None, order=order, timeout_ms=timeout_ms))
+        return self._create_future(self.session.ask(query, None, order=order, timeout_ms=timeout_ms, overtakes=overtakes))
 
     def command(self, command: Command) -> asyncio.Future[Any]:
         return self.start(command)[1]
@@ -210,7 +210,7 @@ class Driver:
         """Submit a command that `cancel` can end, so that it is not sent again."""
         self.check_loop()
         call = self.session.command(command, None, timeout_ms=timeout_ms)
-        return call, self._create_future(call)
+        return self._doubt_if_cancelled(call, self._create_future(call))
 
     def renew(self, session: SessionId, generation: int, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
         """Renew the lease of a session that is not the client's own: see `ClientSession.renew`."""
@@ -320,6 +320,10 @@ class Driver:
         future = self._futures[call] = self.loop.create_future()
         self._flush_soon()
         return future
+
+    def _doubt_if_cancelled(self, call: CallId, future: asyncio.Future[Any]) -> tuple[CallId, asyncio.Future[Any]]:
+        future.add_done_callback(lambda _: self.session.doubt(call))  # This does nothing if the call has its outcome.
+        return call, future
 
     def _flush_soon(self) -> None:
         if not self._flush_is_due:

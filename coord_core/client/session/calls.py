@@ -7,6 +7,7 @@
   `QUEUED_REQUESTS_MAX`. Calls that wait for other clients leave slots free for the others: see `window_quota`.
 - Every call gets exactly one outcome. If a call is given up after it was sent (timeout, cancellation), a `Cancel` is sent until
   it is answered. So a call cannot take effect long after its caller has left, and no grant stays behind.
+- A read waits for the earlier writes whose outcome is unknown: see `doubts`.
 - A call whose answer comes only once can stay open without a caller: it is *unattended*. If many calls are open, such calls are
   *recalled*. That sends a `Cancel`, too, but the call still gets the cluster's answer, so a result that came first is not lost.
 
@@ -21,6 +22,7 @@ from typing import Any, cast, get_args
 
 from msgspec.structs import replace
 
+from coord_core.client.session.doubts import Doubts
 from coord_core.client.session.leader_link import READY, LastConnectError, LeaderLink
 from coord_core.client.session.requests import CALL, CallId, Due, Kind, Queue, Ranges, Request
 from coord_core.client.session.settings import (
@@ -36,6 +38,7 @@ from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
 from coord_core.protocol.elections import ElectionEnter
 from coord_core.protocol.jobs import AcquireAll, Retake
+from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.messages import KeptAlive
 from coord_core.protocol.operations import AcquireFor, Cancel
@@ -104,6 +107,9 @@ class Calls:
         # Reads and commands without a number: to be sent, and in flight.
         self._unnumbered = Queue()
         self._unnumbered_sent: dict[CallId, Request] = {}
+        self._doubts = Doubts(self.new_id)
+        # The reads that wait for writes in doubt.
+        self._held_reads = Queue()
 
     # --- submitting ---------------------------------------------------------------------------------------------------------------
 
@@ -138,6 +144,15 @@ class Calls:
         request = self._open.get(call)
         if request is not None:
             self._give_up_request(request, "cancelled")
+
+    def doubt(self, call: CallId) -> None:
+        """Let later reads wait for a write that goes on without its caller.  They don't wait for other clients."""
+        request = self._open.get(call)
+        if request is None:
+            return
+        operation = request.body.operation if type(request.body) is Call else request.body
+        if not _waits_for_others(operation):
+            self._doubts.writes[call] = request
 
     def set_attended(self, call: CallId, *, is_attended: bool) -> None:
         """Record whether a caller waits for a call."""
@@ -209,6 +224,8 @@ class Calls:
                 self.ledger.enter(queue, numbered, WINDOW_REQUESTS_MAX)
             if numbered:
                 due = self.ledger.commands(numbered, session, attachment)
+        if self._unnumbered or self._held_reads:
+            self._hold_reads()
         while self._unnumbered and not paused and len(self._unnumbered_sent) < WINDOW_REQUESTS_MAX:
             call, request = self._unnumbered.popitem(last=False)
             self._unnumbered_sent[call] = request
@@ -221,6 +238,9 @@ class Calls:
         """Handle the cluster's final response to a request."""
         if request.kind is not CALL:
             self._unnumbered_sent.pop(request.call, None)
+            if request.kind is Kind.FENCE:
+                self._doubts.fence_answered(request)
+                return
         elif request.withdrawn:
             return  # Keep the request open until its Cancel is answered: the cluster must not forget the request before that.
         else:
@@ -237,6 +257,8 @@ class Calls:
             self._complete_request(request, outcome)
         elif type(outcome) is WorkScheduled:
             self._cancel_scheduled(request, outcome)
+        if self._doubts.writes:
+            self._doubts.writes.pop(request.call, None)
         if request.order is not None:
             self._start_next_in_order(request)
 
@@ -309,7 +331,9 @@ class Calls:
                 self._complete_request(request, _error_after_session_loss(request, error))
         self._queue = Queue((call, request) for call, request in self._queue.items() if not request.done)
 
-    def session_lost(self, error: LostError, *, reads_too: bool, resumes: bool = False) -> None:
+    def session_lost(
+        self, session: SessionId | None, attachment: AttachmentId | None, error: LostError, *, reads_too: bool, resumes: bool
+    ) -> None:
         """The session is lost. Calls that were sent have an unknown outcome, others fail with `error`; reads continue.
 
         `resumes`: calls that wait for a lock or for permits are sent again in the next session. What they may have been granted
@@ -319,12 +343,14 @@ class Calls:
             if resumes and can_resume(request):
                 request.number, request.sends, request.reported, request.is_resumed = RequestNumber(0), 0, (), True
             elif request.kind is not Kind.ASK or reads_too:
-                self._complete_request(request, _error_after_session_loss(request, error))
+                self._complete_in_doubt(request, _error_after_session_loss(request, error))
+        self._doubts.session_lost(session, attachment, self.ledger.number_last)
         self.ledger = Ledger()
         self._chains.clear()
         self._to_resend.clear()
-        for queue in (self._urgent, self._queue, self._unnumbered):
+        for queue in (self._urgent, self._queue, self._held_reads):
             queue.clear()
+        self._unnumbered = Queue((call, request) for call, request in self._unnumbered.items() if request.kind is Kind.FENCE)
         self._unnumbered_sent = {call: request for call, request in self._unnumbered_sent.items() if not request.done}
         for request in self._open.values():
             request.order = None
@@ -348,6 +374,19 @@ class Calls:
             self._urgent[request.call] = request
         else:
             self._queue[request.call] = request
+
+    def _hold_reads(self) -> None:
+        """Keep back the reads that must wait for a write in doubt, and queue those that need not wait any more."""
+        earliest = self._doubts.earliest()
+        if earliest is None and not self._held_reads:
+            return
+        requests = [*self._held_reads.values(), *self._unnumbered.values()]
+        self._held_reads, self._unnumbered = Queue(), Queue()
+        for request in requests:
+            queue = self._held_reads if _waits_for_write(request, earliest) else self._unnumbered
+            queue[request.call] = request
+        for fence in self._doubts.due_fences(is_read_waiting=bool(self._held_reads)):
+            self._enqueue(fence)
 
     def _sendable_calls(self) -> Queue:
         """Return the calls that may be sent now, although many are unanswered."""
@@ -379,26 +418,38 @@ class Calls:
         del self._open[request.call]
         if self._unattended:
             self._unattended.pop(request.call, None)
+        if self._doubts.writes:
+            self._doubts.writes.pop(request.call, None)
         self.resolved.append((request.call, outcome))
+
+    def _complete_in_doubt(self, request: Request, outcome: Outcome) -> None:
+        """End a call that the cluster has not answered.  If it may still have an effect that stays, later reads wait for it."""
+        self._complete_request(request, outcome)
+        if not isinstance(outcome, OutcomeUnknown) and type(request.body) is not RateAcquire:
+            return
+        if request.kind is CALL:
+            self._doubts.writes[request.call] = request
+        else:
+            self._doubts.command_given_up(request)
 
     def _give_up_request(self, request: Request, reason: str) -> None:
         """End a call that was cancelled or has timed out."""
         if request.urgent:
             # A release is never withdrawn: the client keeps sending it until it reaches the cluster.
             what = "the release was not confirmed in time; the client keeps sending it"
-            self._complete_request(request, OutcomeUnknown(_last_refusal(request, self._link).explain(what)))
+            self._complete_in_doubt(request, OutcomeUnknown(_last_refusal(request, self._link).explain(what)))
         elif not request.sends:
             self._remove_from_queue(request)
             self._complete_request(request, self._outcome_if_never_sent(request, reason))
             self._start_next_in_order(request)
         elif type(request.body) is WorkSubmit and request.body.delay_ms is not None:
             # A `Cancel` does not end a remote call that is scheduled already: see `_cancel_scheduled`.
-            self._complete_request(request, _outcome_if_unanswered(request, reason, self._link))
+            self._complete_in_doubt(request, _outcome_if_unanswered(request, reason, self._link))
         elif request.kind is Kind.CALL:
             self._withdraw_request(request, _outcome_if_unanswered(request, reason, self._link))
         else:
             self._unnumbered_sent.pop(request.call, None)
-            self._complete_request(request, _outcome_if_unanswered(request, reason, self._link))
+            self._complete_in_doubt(request, _outcome_if_unanswered(request, reason, self._link))
             self._start_next_in_order(request)
             request.order = None  # A late response must not start another call with the same `order` key.
 
@@ -409,6 +460,8 @@ class Calls:
         is_behind = is_window_limited and quota is not None and quota.is_behind(request)
         if isinstance(request.body, Waiting) and (is_behind or request.is_resumed or reason == "cancelled"):
             return NotGranted(reason)
+        if self._link.phase is READY and _waits_for_write(request, self._doubts.earliest()):
+            return Unavailable("it is not known yet whether an earlier write of this client was applied; read again", reason=reason)
         if is_window_limited:
             limit, what = WINDOW_REQUESTS_MAX, "are unanswered"
             if is_behind or (waits(request) and len(self.ledger.unanswered) < WINDOW_REQUESTS_MAX):
@@ -422,7 +475,7 @@ class Calls:
     def _withdraw_request(self, request: Request, outcome: Outcome) -> None:
         request.withdrawn = True
         self._send_without_caller(Cancel(request.number), target=request)
-        self._complete_request(request, outcome)
+        self._complete_in_doubt(request, outcome)
 
     def _cancel_scheduled(self, request: Request, scheduled: WorkScheduled) -> None:
         """Cancel a remote call. Its caller was cancelled before it got the call's number."""
@@ -435,6 +488,7 @@ class Calls:
 
     def _on_withdrawal_confirmed(self, target: Request) -> None:
         self.ledger.settle(target)
+        self._doubts.writes.pop(target.call, None)
         self._start_next_in_order(target)
 
     def _start_next_in_order(self, request: Request) -> None:
@@ -449,7 +503,7 @@ class Calls:
         if chain is not None and chain.pop(request.call, None) is not None:
             request.order = None  # This call was not in flight, so the next call with its `order` key must not start now.
         elif self.ledger.quota is None or not self.ledger.quota.remove(request):
-            for queue in (self._queue, self._unnumbered, self._urgent):
+            for queue in (self._queue, self._unnumbered, self._urgent, self._held_reads):
                 queue.pop(request.call, None)
 
 
@@ -462,6 +516,13 @@ def can_resume(request: Request) -> bool:
 def _waits_for_others(body: Any) -> bool:
     kind = type(body)
     return kind in _WAITING_TYPES or kind in _NO_TIMEOUT_TYPES or (kind is WorkSubmit and body.delay_ms is None)
+
+
+def _waits_for_write(request: Request, earliest: CallId | None) -> bool:
+    """Return whether a request is a read that must wait.  `earliest`: the first write in doubt."""
+    if earliest is None or request.kind is not Kind.ASK or request.overtakes:
+        return False
+    return earliest < request.call and not request.sends
 
 
 def _request_number(request: Request) -> int:
@@ -514,11 +575,11 @@ class Ledger:
     - A cancelled command may never have arrived.
     """
 
-    __slots__ = ("_answered", "_number_last", "_ranges", "_unreported", "quota", "unanswered", "withholds_values")
+    __slots__ = ("_answered", "_ranges", "_unreported", "number_last", "quota", "unanswered", "withholds_values")
 
     def __init__(self, number_last: int = 0) -> None:
         #: The last request number. It starts above the numbers that an earlier process used under the same attachment id.
-        self._number_last = number_last
+        self.number_last = number_last
         # The numbers of answered requests that the cluster may still remember, because it has not confirmed that it got the
         # client's acknowledgement of them.
         self._unreported = RequestRanges(number_last)
@@ -538,11 +599,11 @@ class Ledger:
         """Move requests from `queue` to `entered` while fewer than `window` are unanswered, and give them their numbers."""
         unanswered = self.unanswered
         first = list(islice(queue.values(), max(0, window - len(unanswered))))
-        for number, request in enumerate(first, self._number_last + 1):
+        for number, request in enumerate(first, self.number_last + 1):
             del queue[request.call]
             request.number = number  # type: ignore[assignment]
             unanswered[number] = request
-        self._number_last += len(first)
+        self.number_last += len(first)
         entered += first
 
     def settle(self, request: Request) -> None:
@@ -564,7 +625,7 @@ class Ledger:
         low_water: RequestNumber = next(iter(self.unanswered)) - 1  # type: ignore[assignment]
         if len(self._answered) > _UNMERGED_ANSWERED_MAX:
             self._merge_answered_into_ranges(low_water)
-        reports = self.withholds_values or self._number_last - low_water > _SPAN_WITHOUT_RANGES
+        reports = self.withholds_values or self.number_last - low_water > _SPAN_WITHOUT_RANGES
         due: list[Due] = []
         for request in requests:
             ranges = self._answered_ranges_above(low_water, request) if reports else ()

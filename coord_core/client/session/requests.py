@@ -32,6 +32,8 @@ class Kind(Enum):
     KEEP_ALIVE = 5
     #: Closes a session, or this process's attachment to one, that was lost or closed locally.
     CLOSE = 6
+    #: A command without a number and a caller, which settles writes that are in doubt: see `doubts`.
+    FENCE = 7
 
 
 #: An alias for the hot path: a global is looked up faster than a member of an enum.
@@ -81,6 +83,8 @@ class Request(msgspec.Struct, eq=False):  # A class with `__init__` takes twice 
     is_recalled: bool = False
     #: Whether the call has waited in an earlier session.
     is_resumed: bool = False
+    #: For a read: whether it is sent even while earlier writes are in doubt.
+    overtakes: bool = False
     #: For a Cancel: the request that it withdraws.
     target: Request | None = None
 

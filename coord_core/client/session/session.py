@@ -240,18 +240,28 @@ class ClientSession:
             self.now_ms = now_ms
         return call
 
-    def ask(self, query: Query, now_ms: int | None, *, timeout_ms: int | None = None, order: Hashable | None = None) -> CallId:
+    def ask(
+        self,
+        query: Query,
+        now_ms: int | None,
+        *,
+        timeout_ms: int | None = None,
+        order: Hashable | None = None,
+        overtakes: bool = False,
+    ) -> CallId:
         """Read linearizably; the query is sent again after a change of the leader. Needs no session.
+
+        It waits for this client's earlier writes whose outcome is unknown, unless `overtakes` is set.
 
         The outcome is the answer, `Unavailable`, or the cluster's error. Raises `InvalidRequest` as `call` does.
         """
         check_query(query)
-        return self._submit_unnumbered(Kind.ASK, query, now_ms, timeout_ms, order)
+        return self._submit_unnumbered(query, Kind.ASK, now_ms, timeout_ms, order=order, overtakes=overtakes)
 
     def command(self, command: Command, now_ms: int | None, *, timeout_ms: int | None = None) -> CallId:
         """Submit a command that is safe to apply twice, such as `CloseAttachment`. Raises `InvalidRequest` as `call` does."""
         check_command(command)
-        return self._submit_unnumbered(Kind.COMMAND, command, now_ms, timeout_ms, None)
+        return self._submit_unnumbered(command, Kind.COMMAND, now_ms, timeout_ms)
 
     def renew(self, session: SessionId, generation: int, now_ms: int | None, *, timeout_ms: int | None = None) -> CallId:
         """Renew the lease of another detached session, which no process keeps alive.
@@ -260,17 +270,25 @@ class ClientSession:
         `Unavailable`, or a `LostError` if the session has ended. There is no answer while the cluster ends the session, so ask
         again. This acknowledges no revocation.
         """
-        return self._submit_unnumbered(Kind.ASK, Renewal(session, generation, AttachmentId(generation)), now_ms, timeout_ms, None)
+        renewal = Renewal(session, generation, AttachmentId(generation))
+        return self._submit_unnumbered(renewal, Kind.ASK, now_ms, timeout_ms, overtakes=True)
 
     def _submit_unnumbered(
-        self, kind: Kind, body: Query | Command | Renewal, now_ms: int | None, timeout_ms: int | None, order: Hashable | None
+        self,
+        body: Query | Command | Renewal,
+        kind: Kind,
+        now_ms: int | None,
+        timeout_ms: int | None,
+        *,
+        order: Hashable | None = None,
+        overtakes: bool = False,
     ) -> CallId:
         if self.state is SessionState.CLOSED:
             self.check_usable()
         if now_ms is not None:
             self.now_ms = now_ms
         call = self._calls.new_id()
-        self._calls.add(Request(call, kind, body, order=order), timeout_ms)
+        self._calls.add(Request(call, kind, body, order=order, overtakes=overtakes), timeout_ms)
         return call
 
     def cancel(self, call: CallId, now_ms: int) -> None:
@@ -281,6 +299,10 @@ class ClientSession:
         """
         self.now_ms = now_ms
         self._calls.cancel(call)
+
+    def doubt(self, call: CallId) -> None:
+        """The caller of a write has left, and the write goes on: let later reads wait for it."""
+        self._calls.doubt(call)
 
     def set_attended(self, call: CallId, *, is_attended: bool) -> None:
         """Record whether a caller waits for a call.  If many calls are open, those without a caller are recalled."""
@@ -578,7 +600,7 @@ class ClientSession:
             self._on_session_opened(request, result)
         elif request.kind is Kind.CLOSE:
             self._old_sessions.closed(request)
-        elif request.kind is Kind.COMMAND:
+        elif request.kind in (Kind.COMMAND, Kind.FENCE):
             self._link.route.arrived()
             self._calls.answered(request, result)
 
@@ -791,9 +813,9 @@ class ClientSession:
                 self._close_remotely(CloseSession(self.session_id, generation))
         if self.config.attached or self.config.detached is not None:
             self._over = error
-        self._calls.session_lost(error, reads_too=reads_too, resumes=resumes)
+        self._calls.session_lost(self.session_id, self.attachment_id, error, reads_too=reads_too, resumes=resumes)
         self._subscriptions.session_lost(error)
-        keep = (Kind.ASK, Kind.CLOSE) if state is SessionState.LOST else (Kind.OPEN, Kind.CLOSE)
+        keep = (Kind.ASK, Kind.CLOSE, Kind.FENCE) if state is SessionState.LOST else (Kind.OPEN, Kind.CLOSE)
         self._in_flight = {seq: request for seq, request in self._in_flight.items() if request.kind in keep}
         if state is SessionState.LOST:
             self._opening = None
@@ -1063,4 +1085,6 @@ def _must_retry_on_disk_full(request: Request) -> bool:
     """
     if request.kind is Kind.CLOSE or request.urgent:
         return True
+    if request.kind is Kind.FENCE:
+        return type(request.body) is not OpenAttachment  # Its queue is empty now, and another fence passes through the log.
     return request.kind is Kind.CALL and request.sends > 1 and not isinstance(request.body, Waiting)

@@ -296,7 +296,7 @@ class Leases:
 
     async def _lease_matches_session(self, lease: Lease, path: str) -> bool | None:
         """Return whether the session with the id's number is that very lease.  None: the access token sees no such session."""
-        listed: SessionRows = await self._driver.ask(SessionList(SessionId(lease.session - 1), 1))
+        listed: SessionRows = await self._driver.ask(SessionList(SessionId(lease.session - 1), 1), overtakes=True)
         row = next((row for row in listed.rows if row.session == lease.session), None)
         if row is None:
             return None
@@ -409,8 +409,10 @@ class Leases:
         question: Query = ElectionInfo(path, 0) if kind == ELECTION else SessionInfo(session)
         while (left_s := until_s - (sent_s := self.clock())) > 0:
             left_ms = max(1, int(left_s * 1000))
+            # Programs share the console's client, and no write of another program may cost this one its lease.
             answers = asyncio.gather(
-                self._driver.renew(session, attachment, timeout_ms=left_ms), self._driver.ask(question, timeout_ms=left_ms)
+                self._driver.renew(session, attachment, timeout_ms=left_ms),
+                self._driver.ask(question, timeout_ms=left_ms, overtakes=True),
             )
             try:
                 async with asyncio.timeout(min(_KEEP_ALIVE_TIMEOUT_S, left_s)):

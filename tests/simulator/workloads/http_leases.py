@@ -90,8 +90,8 @@ class Console:
     def open(self) -> None:
         self.session.open(self.process.now_ms())
 
-    def ask(self, query: Query, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
-        return self._future_for(self.session.ask(query, self.process.now_ms(), timeout_ms=timeout_ms))
+    def ask(self, query: Query, *, timeout_ms: int | None = None, overtakes: bool = False) -> asyncio.Future[Any]:
+        return self._future_for(self.session.ask(query, self.process.now_ms(), timeout_ms=timeout_ms, overtakes=overtakes))
 
     def renew(self, session: SessionId, generation: int, *, timeout_ms: int | None = None) -> asyncio.Future[Any]:
         return self._future_for(self.session.renew(session, generation, self.process.now_ms(), timeout_ms=timeout_ms))

@@ -6,7 +6,7 @@ so that each effect can be found in the log.
 """
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from coord_core.client.session.session import CallId, ClientSession, Outcome, SessionState
@@ -68,6 +68,8 @@ class SharedRecords:
     acknowledged: Callable[[bytes | str, int], None]
     beliefs: MutualExclusionChecks
     streams: StreamChecks
+    #: The log index of each write that has taken effect so far, by its name.
+    effects: Mapping[bytes | str, int]
     records: RecordChecks = field(default_factory=RecordChecks)
     parking: ParkingChecks = field(default_factory=ParkingChecks)
     jobs: JobChecks = field(default_factory=JobChecks)
@@ -184,6 +186,8 @@ class Worker:
         self._release_now: Callable[[], None] | None = None
         self._writes: list[bytes] = []
         shared_records.sequences.append(self._writes)
+        #: The writes whose outcome was unknown, since the last read.
+        self._unknown: list[bytes] = []
         self._messages = TopicWorker(process, shared_records.records, rng, self._schedule_next_action)
 
     def start(self) -> None:
@@ -258,10 +262,14 @@ class Worker:
             case ValueConflict(version=version, value=value) | ValueState(version=version, value=value):
                 self._versions[path] = version
                 registers.returns(record, models.Seen(version, value))
+                if isinstance(outcome, ValueState):  # No read overtakes a write: if it has had no effect by now, it never has.
+                    self._shared_records.denied.update(each for each in self._unknown if each not in self._shared_records.effects)
+                    self._unknown.clear()
             case Done():
                 registers.returns(record, models.Deleted())
             case OutcomeUnknown():
-                pass
+                if isinstance(record.action, models.Write):
+                    self._unknown.append(record.action.value)
             case CoordError():
                 registers.discard(record)
                 if isinstance(record.action, models.Write):
