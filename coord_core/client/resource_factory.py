@@ -111,12 +111,12 @@ class AsyncResourceFactory:
 
         Args:
             path: Name of the semaphore.
-            limit: Number of permits. The first handle that asks decides; other values are
-                ignored while anyone holds or waits for permits, or after `set_limit`.
+            limit: Number of permits. This handle gets none beyond it, unless `set_limit` has
+                set another. A lower limit of a semaphore that is in use applies, too.
             permits: How many permits this handle takes at a time.
             label: Shown to people who ask who holds permits. Default: the client's label.
             after_parked: Do not overtake work that is parked for this semaphore; as for `lock`.
-            adjust: Apply this handle's `limit` for everyone each time it acquires, unless
+            adjust: Make `limit` the semaphore's limit each time this handle acquires, unless
                 `set_limit` was called.
             timeout: Seconds for which a `with` statement waits for permits, as for `lock`.
             order: Sorts the waiters, as for `lock`.

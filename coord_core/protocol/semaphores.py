@@ -28,7 +28,8 @@ class SemaphoreAcquire(OperationStruct, frozen=True, tag=21):
     wait_ms: int | None
     owner: Owner
     permits: int
-    #: The number of permits of a new semaphore.  An existing one keeps its limit.  At least `permits`.
+    #: The number of permits of a new semaphore.  At least `permits`.  An existing one keeps its limit, but from machine version 7
+    #: on, this request gets no permit beyond this number either, unless an operator has set the limit.
     limit: int
     #: Don't take free permits while a parked message is waiting for them, or was delivered and is about to acquire them.
     after_parked: bool = False

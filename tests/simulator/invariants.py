@@ -153,7 +153,10 @@ def _check_semaphores(semaphores: Semaphores, attachments: dict[AttachmentId, At
         assert all(claim.permits > 0 for claim in (*semaphore.holders.values(), *waiters))
         assert semaphore.taken == sum(claim.permits for claim in semaphore.holders.values())
         if waiters and semaphore.timer is None:
-            assert semaphore.taken + waiters[0].permits > semaphore.limit, f"{path}: the first waits for nothing"
+            own_limit = 0 if semaphore.is_set else waiters[0].limit
+            limit = min(semaphore.limit, own_limit or semaphore.limit)
+            assert semaphore.taken + waiters[0].permits > limit, f"{path}: the first waits for nothing"
+            assert semaphore.holders or not own_limit, f"{path}: the first waits for ever"
         holders += semaphore.holders.values()
     _check_holders_and_waiters(semaphores, dict(semaphores.all()), holders, attachments)
 

@@ -383,7 +383,8 @@ async def _describe_holder(options: LockOptions, client: AsyncClient) -> str:
 
 async def _describe_permit_holders(options: LockOptions, client: AsyncClient, permits: int) -> str:
     state = await client.semaphore(options.path, permits).state(1, 100)
-    taken = f"fully used: {state.taken} of {state.limit} permits are taken"
+    limit = state.limit if state.set else min(permits, state.limit or permits)
+    taken = f"fully used: {state.taken} of {limit} permits are taken"
     return (
         taken
         + (f", the oldest by {owner_in_sentence(state.holders[0].owner)}" if state.holders else "")

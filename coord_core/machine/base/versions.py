@@ -45,6 +45,7 @@ What each version added:
         the consumer of a parking lot can commit single deliveries, and leave others stalled (`parking`)
         a consumer whose claim has ended cannot commit, even while its group has no consumer (`consumer_groups`)
         a key has a pending call, which a later one replaces, and a dispatcher sends (`pending`)
+        a request gets no permit beyond its own limit, unless an operator has set one (`semaphores`)
         a value can be written on the condition that other paths are free (`values`)
         single limits of a topic can change, and an age that nobody has chosen deletes nothing that a group has not read (`topics`)
 """
@@ -119,6 +120,9 @@ VERSION_CUT_SEGMENT = 6
 
 #: From this version on, an age limit that nobody has chosen deletes no message that a consumer group has not read.
 VERSION_CHOSEN_AGE = 7
+
+#: From this version on, the limit that a request names also applies to it if the semaphore has a higher one.
+VERSION_OWN_LIMITS = 7
 
 
 def check_known(version: int, what: str) -> None:

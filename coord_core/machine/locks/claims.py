@@ -56,6 +56,8 @@ class Claim(msgspec.Struct, eq=False):  # This is a Struct because a class with 
     token: FencingToken = _NOT_GRANTED
     #: Set while the request waits with a timeout, or while its released permits wait for promises to end.
     timer: Timer | None = None
+    #: Semaphores only: the limit that the request has named, while it waits.  0: only the semaphore's limit applies.
+    limit: int = 0
 
 
 class Queued(Named):
@@ -256,7 +258,7 @@ class Claims[R: Queued](ABC):
         """Transfer a claim to a later request, or to a later attempt, of the same detached session."""
         take(index, claim.attachment.id, claim.request)
         claim.attachment, claim.request, claim.owner = by.attachment, by.request, by.owner
-        claim.permits, claim.delay_ms = by.permits, by.delay_ms
+        claim.permits, claim.delay_ms, claim.limit = by.permits, by.delay_ms, by.limit
         put(index, claim.attachment.id, claim.request, claim)
 
     def _transfer_wait(self, claim: Claim, by: Claim, wait_ms: int | None) -> None:

@@ -5,6 +5,8 @@ Rules:
   it is the first: if nobody waits, or if its `order` is smaller than those of the waiters (`sorted_waiters`).
 - A semaphore exists while it has a holder or a waiter, or while its limit is set.  The request that creates it names the limit.
   Later, only `SemaphoreSetLimit` changes it, and requests with `adjusts`.
+- Unless the limit is set, a request also gets no permit beyond its own limit.  If the first waiter wants more permits than an
+  unheld semaphore has, it names the limit anew: nothing else would move the queue.
 - A token is the index of the entry with the request.  The index of the grant would not be unique, because one entry can grant
   several.  After a loss of writes, a waiter gets another one (`lost_writes`).
 - If the limit becomes lower than the number of taken permits, the holders keep theirs.  A job that has lost its
@@ -27,7 +29,7 @@ from coord_core.machine.base.resources import OperationHandler, QueryHandler, St
 from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.timers import Timer, TimerRow
-from coord_core.machine.base.versions import VERSION_ATTEMPTS_PERMITS
+from coord_core.machine.base.versions import VERSION_ATTEMPTS_PERMITS, VERSION_OWN_LIMITS
 from coord_core.machine.locks.claims import (
     CLAIM_ROW_BYTES,
     Claim,
@@ -111,7 +113,14 @@ class ExtendedSemaphoreRow(SemaphoreRow, frozen=True, array_like=True, gc=False)
     sorting: SortingRow | None = None
 
 
-_decode = msgspec.msgpack.Decoder(list[ExtendedSemaphoreRow]).decode
+class LimitedSemaphoreRow(ExtendedSemaphoreRow, frozen=True, array_like=True, gc=False):
+    """A semaphore whose waiters have limits of their own.  Exists from version 7 on."""
+
+    #: In the order of `waiters`.
+    limits: list[int] = []
+
+
+_decode = msgspec.msgpack.Decoder(list[LimitedSemaphoreRow]).decode
 
 
 class Semaphores(Claims[Semaphore]):
@@ -147,6 +156,8 @@ class Semaphores(Claims[Semaphore]):
             return semaphore
         claim = Claim(operation.path, attachment, request, owner, self._entry.time_ms, operation.permits)
         claim.token = FencingToken(self._entry.index)
+        if self._entry.version >= VERSION_OWN_LIMITS and self.named is Semaphore:
+            claim.limit = operation.limit
         is_behind_parked = operation.after_parked and self._entry.awaited_locks.is_awaited(claim.path)
         if semaphore is None:
             if is_behind_parked:
@@ -178,6 +189,7 @@ class Semaphores(Claims[Semaphore]):
         if isinstance(semaphore, Semaphore) and not semaphore.is_set and limit != semaphore.limit:
             semaphore.limit = limit
             self._serve_waiters(path, semaphore)
+            semaphore.limit = limit  # A waiter may have raised it, but the caller relies on it.
 
     def grant_above_limit(self, claim: Claim, limit: int, *, replaces: Claim | None) -> None:
         """Grant permits at once, whatever is taken and whoever waits.  The caller has checked the path.
@@ -213,7 +225,10 @@ class Semaphores(Claims[Semaphore]):
         waiting = next((place for place in places if place.permits == claim.permits), None)
         if waiting is None or wait_ms == 0:
             return None
+        has_other_limit = waiting.limit != claim.limit
         self._transfer_wait(waiting, claim, wait_ms)
+        if has_other_limit:  # It may fit now.  This entry cannot grant it, because its request is not recorded as waiting yet.
+            self._defer_serving(claim.path, semaphore)
         return waiting
 
     def _eligible_attempts(self, claim: Claim) -> Sequence[Attachment]:
@@ -307,6 +322,8 @@ class Semaphores(Claims[Semaphore]):
         """Serve waiters while there are permits; remove an unused semaphore."""
         self._entry.awaited_locks.may_have_capacity(path)
         while (claim := self._next_live_waiter(semaphore)) is not None:
+            if _would_wait_for_ever(semaphore, claim):
+                semaphore.limit = claim.limit
             if not _has_capacity(semaphore, claim):
                 break
             if self._entry.work_left <= 0:
@@ -392,10 +409,12 @@ class Semaphores(Claims[Semaphore]):
         size = len(path) + CLAIM_ROW_BYTES * (1 + len(holders) + len(waiters))
         row = path, semaphore.limit, semaphore.is_set, holders, waiters
         later = _extended_row_fields(semaphore)
+        if limits := _limits_of_waiters(semaphore):
+            return LimitedSemaphoreRow(*row, *later, limits), size
         return (ExtendedSemaphoreRow(*row, *later) if any(later) else SemaphoreRow(*row)), size
 
     def restore(self, rows: msgspec.Raw) -> int:
-        found: list[ExtendedSemaphoreRow] = decode(_decode, rows)
+        found: list[LimitedSemaphoreRow] = decode(_decode, rows)
         for row in found:
             semaphore = self.named(row.limit)
             semaphore.is_set = row.is_set
@@ -404,6 +423,8 @@ class Semaphores(Claims[Semaphore]):
                 semaphore.holders[claim.token] = claim
                 semaphore.taken += claim.permits
             self._restore_queue(row.path, semaphore, row.waiters, row.sorting)
+            for waiter, limit in zip(queue(semaphore), row.limits, strict=False):
+                waiter.limit = limit
             if row.timer is not None:
                 semaphore.timer = self._timers.restore(row.timer, partial(self._resume_serving, row.path, semaphore))
             self._names.restore(row.path, semaphore)
@@ -453,12 +474,20 @@ def _semaphore_state(path: str, semaphore: Semaphore) -> tuple[Any, ...]:
     holders, waiters = list(map(claim_state, semaphore.holders.values())), list(map(claim_state, queue(semaphore)))
     state = path, semaphore.limit, semaphore.is_set, holders, waiters
     later = _extended_row_fields(semaphore)
+    if limits := _limits_of_waiters(semaphore):
+        return *state, *later, limits
     return (*state, *later) if any(later) else state
 
 
 def _extended_row_fields(semaphore: Semaphore) -> tuple[TimerRow | None, SortingRow | None]:
     """Return the fields that `ExtendedSemaphoreRow` adds."""
     return None if semaphore.timer is None else semaphore.timer.row(), sorting_row(semaphore)
+
+
+def _limits_of_waiters(semaphore: Semaphore) -> list[int]:
+    """Return the field that `LimitedSemaphoreRow` adds; empty if no waiter has a limit."""
+    limits = [claim.limit for claim in queue(semaphore)]
+    return limits if any(limits) else []
 
 
 def _find_claim_with_same_permits(claims: Iterable[Claim], by: Claim) -> Claim | None:
@@ -474,7 +503,17 @@ def _find_claim_with_same_permits(claims: Iterable[Claim], by: Claim) -> Claim |
 
 
 def _has_capacity(semaphore: Semaphore, claim: Claim) -> bool:
-    return semaphore.taken + claim.permits <= semaphore.limit
+    taken = semaphore.taken + claim.permits
+    if 0 < claim.limit < taken and not semaphore.is_set:
+        return False
+    return taken <= semaphore.limit
+
+
+def _would_wait_for_ever(semaphore: Semaphore, first: Claim) -> bool:
+    """Return whether only the limit of callers that have left keeps the first waiter from its permits."""
+    if semaphore.holders or semaphore.is_set:
+        return False
+    return semaphore.limit < first.permits <= first.limit
 
 
 def _not_granted(reason: str, semaphore: Semaphore) -> NotGranted:

@@ -13,6 +13,7 @@ from coord_core.protocol.semaphores import (
 )
 from coord_core.types import FencingToken
 from tests.machine.driver import OWNER, Log, Process, code
+from tests.machine.snapshotting import restored, written
 
 
 @pytest.fixture
@@ -59,7 +60,7 @@ def test_acquire_can_adjust_the_limit_unless_an_operator_has_set_it(log: Log) ->
     """With a higher limit, waiters are served in the same entry.  With a lower one, nobody loses or gets a permit."""
     holder, waiter, third = (log.open() for _ in range(3))
     token = holder.taken(limit=1)
-    waiter.take(limit=1)
+    waiter.take(limit=3)
     asked = third.call(SemaphoreAcquire("/s", 0, OWNER, 1, 3, adjusts=True))
     assert isinstance(asked.result, PermitsGranted)
     assert [attachment for attachment, _ in granted(asked.replies)] == [waiter.attachment]
@@ -193,3 +194,76 @@ def test_one_holder_can_be_queried_by_its_token(log: Log) -> None:
     assert party.token == tokens[1]
     process.give(tokens[1])
     assert log.semaphore(token=tokens[1]).holders == ()
+
+
+# --- callers with different limits -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("version", "taken"), [(6, 10), (7, 2)])
+def test_caller_gets_no_permit_beyond_its_own_limit(version, taken):
+    log = Log(version=version)
+    process = log.open()
+    process.taken(limit=10)
+    for _ in range(10):
+        process.take(limit=2, wait_ms=0)
+    assert log.semaphore().taken == taken
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_waiter_with_a_lower_limit_keeps_its_place_and_its_limit(log, is_restored):
+    holder, strict, lax = log.open(), log.open(), log.open()
+    tokens = [holder.taken(limit=10) for _ in range(3)]
+    assert strict.take(limit=2) is None
+    assert lax.take(limit=10) is None
+    if is_restored:
+        log.machine = restored(written(log.machine))
+    assert granted(holder.give(tokens[0]).replies) == []
+    assert [each for each, _ in granted(holder.give(tokens[1]).replies)] == [strict.attachment, lax.attachment]
+
+
+def test_queue_moves_on_when_a_waiter_with_a_lower_limit_gives_up(log):
+    holder, strict, lax = log.open(), log.open(), log.open()
+    holder.taken(limit=10)
+    strict.take(limit=1, wait_ms=100)
+    lax.take(limit=10)
+    assert [each for each, _ in granted(log.wait(100).replies)] == [lax.attachment]
+
+
+def test_only_set_limit_overrides_the_limit_of_a_waiter(log):
+    holder, waiter, adjuster = log.open(), log.open(), log.open()
+    holder.taken(limit=1)
+    waiter.take(limit=1)
+    assert granted(adjuster.call(SemaphoreAcquire("/s", 0, OWNER, 1, 5, adjusts=True)).replies) == []
+    assert [each for each, _ in limit(adjuster, 5)] == [waiter.attachment]
+    adjuster.taken(limit=1)
+
+
+def test_waiter_that_wants_more_than_a_former_limit_does_not_block_the_queue_for_ever(log):
+    holder, large, small = log.open(), log.open(), log.open()
+    token = holder.taken(limit=2)
+    large.take(permits=5, limit=10)
+    small.take(limit=10)
+    assert [each for each, _ in granted(holder.give(token).replies)] == [large.attachment, small.attachment]
+
+
+def test_waiters_go_on_when_a_limit_of_zero_is_unset(log):
+    operator, waiter = log.open(), log.open()
+    limit(operator, 0)
+    waiter.take(limit=2)
+    assert [each for each, _ in limit(operator, None)] == [waiter.attachment]
+    assert log.semaphore().limit == 2
+
+
+@pytest.mark.parametrize(("before", "after", "taken"), [(1, 3, 2), (3, 1, 1)])
+def test_inherited_place_has_the_limit_of_the_new_request(log, before, after, taken):
+    holder = log.open()
+    holder.taken(limit=3)
+    large = holder.taken(permits=2, limit=3)
+    log.take_up(b"first").take(limit=before)
+    if before == 1:
+        holder.give(large)
+    log.take_up(b"second").take(limit=after)
+    if before != 1:
+        holder.give(large)
+    log.wait(1_000)
+    assert log.semaphore().taken == taken

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 
 from coord_core.machine import Applied
-from coord_core.machine.base.versions import VERSION_WIDEST_BURST
+from coord_core.machine.base.versions import VERSION_OWN_LIMITS, VERSION_WIDEST_BURST
 from coord_core.protocol.commands import CloseAttachment
 from coord_core.protocol.limiters import RateAcquire, RateGranted
 from coord_core.protocol.locks import LockAcquire, LockBroken, LockInfo, LockParty, LockRelease, LockState
 from coord_core.protocol.results import Done
-from coord_core.protocol.semaphores import SemaphoreInfo, SemaphoreParty, SemaphoreState
+from coord_core.protocol.semaphores import PERMITS_MAX, SemaphoreAcquire, SemaphoreInfo, SemaphoreParty, SemaphoreState
 from coord_core.protocol.unions import Call, Command, Operation, Result
 from coord_core.types import AttachmentId, RequestNumber, SessionId
 from tests.simulator.checkers.applied import ObservedMachine
@@ -59,6 +59,10 @@ class ClaimChecks:
     granted: dict[str, int] = field(default_factory=dict)
     #: The limit of each semaphore after the last entry.
     limits: dict[str, int] = field(default_factory=dict)
+    #: The limit that each request for permits has named, by its label.  Only from machine version 7 on.
+    own_limits: dict[str, int] = field(default_factory=dict)
+    #: The semaphores whose limit was set after the last entry.
+    fixed: set[str] = field(default_factory=set)
     buckets: dict[str, Bucket] = field(default_factory=dict)
     #: Requests that a rate limiter has granted.
     spent: set[tuple[AttachmentId, RequestNumber]] = field(default_factory=set)
@@ -77,6 +81,8 @@ class ClaimChecks:
             self.ended_attachments.setdefault(command.attachment, machine.time_ms)
         answers = list(applied.replies)
         if type(command) is Call:
+            if isinstance(command.operation, SemaphoreAcquire) and command.operation.path in self.semaphores:
+                self._record_own_limit(machine, command.operation)
             self.operations.setdefault((command.attachment, command.request), command.operation)
             if applied.result is not None:
                 answers.append((command.attachment, command.request, applied.result))
@@ -158,13 +164,21 @@ class ClaimChecks:
 
     # --- semaphores ---------------------------------------------------------------------------------------------------------------
 
+    def _record_own_limit(self, machine: ObservedMachine, operation: SemaphoreAcquire) -> None:
+        limit = operation.limit if machine.version >= VERSION_OWN_LIMITS else PERMITS_MAX
+        self.own_limits.setdefault(operation.owner.label, limit)
+
+    def _limit_for(self, party: SemaphoreParty, *, is_set: bool) -> int:
+        return PERMITS_MAX if is_set else self.own_limits.get(party.owner.label, PERMITS_MAX)
+
     def _check_semaphore(self, machine: ObservedMachine, path: str) -> None:
         state = machine.query(SemaphoreInfo(path))
         if not isinstance(state, SemaphoreState):
             raise Violation(f"{path} cannot be looked at: {state}")
         for party in (*state.holders, *state.waiters):
             self._check_session_alive(machine, path, party)
-        former_limit = self.limits.pop(path, 0)
+        former_limit, was_set = self.limits.pop(path, 0), path in self.fixed
+        (self.fixed.add if state.set else self.fixed.discard)(path)
         if state.limit is None:
             return
         self.limits[path] = state.limit
@@ -179,10 +193,14 @@ class ClaimChecks:
             # An entry first ends the waits that have timed out, which can grant permits.  Then its command may lower the limit.
             if taken > max(former_limit, state.limit):
                 raise Violation(f"{path}: {taken} permits were held when one more was granted, there are {state.limit}")
+            if taken > self._limit_for(state.holders[-1], is_set=was_set or state.set):
+                raise Violation(f"{path}: {state.holders[-1].owner.label} was granted permits beyond its own limit")
         late = [party for party in state.waiters if party.token <= self.granted.get(path, 0)]
         if late:
             raise Violation(f"{path}: {late[0].owner.label} waits and was passed")
-        if state.waiters and taken + state.waiters[0].permits <= state.limit and not machine.has_pending_grants(path):
+        if not state.waiters or machine.has_pending_grants(path):
+            return
+        if taken + state.waiters[0].permits <= min(state.limit, self._limit_for(state.waiters[0], is_set=state.set)):
             raise Violation(f"{path}: {state.waiters[0].owner.label} waits for permits that are there")
 
     def _check_session_alive(self, machine: ObservedMachine, path: str, party: LockParty | SemaphoreParty) -> None:

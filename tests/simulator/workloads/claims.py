@@ -88,7 +88,8 @@ class ClaimWorker:
     def _take_permits(self, path: str) -> None:
         owner = Owner("simulated", 1, self._shared_records.name(self._process))
         wanted = self._rng.randint(1, PERMITS)
-        self._acquire(SemaphoreAcquire(path, self._draw_wait_ms(), owner, wanted, PERMITS), PermitsGranted)
+        limit = self._rng.choice((PERMITS, self._rng.randint(wanted, LIMIT_MAX)))
+        self._acquire(SemaphoreAcquire(path, self._draw_wait_ms(), owner, wanted, limit), PermitsGranted)
 
     def _take_lock(self, path: str) -> None:
         owner = Owner("simulated", 1, self._shared_records.name(self._process))
