@@ -149,7 +149,7 @@ class Member(Registered):
 
 
 class RejoiningMember(Member):
-    rejoin = True
+    rejoin = True  # as by default, but `wait_gone` returns only at the end
 
 
 class BusConsumer(Registered):
@@ -183,8 +183,8 @@ KINDS = [
     Kind("`on_leave`", CONTINUES, CONTINUES, WARNS, ENDS, OnLeave),
     Kind("`on_election`", CONTINUES, CONTINUES, WARNS, ENDS, OnElection),
     Kind("a bus's `consumer`", CONTINUES, CONTINUES, WARNS, ENDS, BusConsumer),
-    Kind("`join(rejoin=True)`, with its callbacks", CONTINUES, CONTINUES, WARNS, GONE, RejoiningMember),
-    Kind("`join()`, with its callbacks", GONE, GONE, WARNS, GONE, Member),
+    Kind("`join()`, with its callbacks", CONTINUES, CONTINUES, WARNS, GONE, RejoiningMember),
+    Kind("`join(rejoin=False)`", GONE, GONE, WARNS, GONE, Member),
     Kind("a candidate of `enter()`", RAISES, RAISES, RAISES, RAISES, Candidate),
     Kind("`subscribe()`", CONTINUES, RAISES, RAISES, ENDS, Subscription),
     Kind("`subscribe(group=...)`", CONTINUES, RAISES, RAISES, ENDS, GroupSubscription),

@@ -191,7 +191,7 @@ ARGUMENTS: dict[str, tuple[Any, Kind]] = {
     "reason": ("reason", TEXT),
     "period": (60, SECONDS),
     "reentrant": (False, BOOLEAN),
-    "rejoin": (False, BOOLEAN),
+    "rejoin": (None, BOOLEAN),
     "reports_end": (False, BOOLEAN),
     "replace": (False, BOOLEAN),
     "request": (TransferLeadership(NodeId(0)), RECORD),

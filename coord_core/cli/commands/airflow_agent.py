@@ -227,7 +227,8 @@ async def _participate_in_election(participation: Participation, client: AsyncCl
         election = client.election(participation.election)
         try:
             member = await _retry_until_answered(
-                participation, lambda: client.group(participation.group).join(participation.member.encode(), timeout=0)
+                participation,
+                lambda: client.group(participation.group).join(participation.member.encode(), timeout=0, rejoin=False),
             )
             await _run_until_first_completes(member.wait_gone(), take_turns(election))
         except LostError as error:

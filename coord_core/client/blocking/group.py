@@ -19,14 +19,14 @@ from coord_core.types import MemberId
 
 
 class JoinedMember(Blocking[AsyncJoinedMember]):
-    """This process as a member of a group, until it leaves or its session is lost.
+    """This process as a member of a group, until it leaves or an operator removes it.
 
         member = client.group("/workers").join(b"idle")
         member.update(b"busy")
         member.leave()
 
-    Made by `DistributedMembershipGroup.join`. With `rejoin=True`, it joins again after a
-    lost session.
+    Made by `DistributedMembershipGroup.join`. After a lost session, it joins again: see
+    `rejoin` there.
 
     Attributes:
         member: Number of the member; never reused. It changes when the member joins again.
@@ -54,8 +54,9 @@ class JoinedMember(Blocking[AsyncJoinedMember]):
     def wait_gone(self) -> None:
         """Wait until this process is not a member any more.
 
-        With `rejoin=True`, a lost session does not end the wait. It ends when the member leaves,
-        an operator removes it, or the client is closed.
+        It ends when the member leaves, an operator removes it, or the client is closed. Unless
+        `rejoin=True` was given, it also ends at a lost session. The member may then still come
+        back: call `leave` to prevent that.
         """
         self._client.run(self._inner.wait_gone)
 
@@ -71,7 +72,7 @@ class JoinedMember(Blocking[AsyncJoinedMember]):
     def update(self, metadata: Data, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
         """Replace this member's metadata.
 
-        With `rejoin=True`, the client keeps the metadata during an outage, and sends it afterwards.
+        If the member joins again, the client keeps the metadata in an outage, and sends it afterwards.
         The call then raises nothing, except `OutcomeUnknown` if you pass a `timeout`. It can wait
         until the lease ends. Just after an operator has removed the member, it may raise nothing
         either: use `wait_gone` to learn of that.
@@ -106,7 +107,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
 
     _KEPT_FOR_SUCCESSOR = ("_callbacks",)
 
-    def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool = False) -> JoinedMember:
+    def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool | None = None) -> JoinedMember:
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
@@ -119,10 +120,12 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
                 case.
             rejoin: After a lost session, join again in the background, with the latest metadata
                 and a new number. This ends when the member leaves, an operator removes it, or
-                the client is closed. If this first call raises, nothing joins later.
+                the client is closed. If this first call raises, nothing joins later. None: do
+                so unless the session is shared or detached, or the program joins again itself.
+                True: `wait_gone` also waits through a lost session.
 
         Raises:
-            InvalidRequest: `rejoin` is set, but the session is shared or detached.
+            InvalidRequest: `rejoin` is True, but the session is shared or detached.
             Unavailable, DiskFull, Busy: This process is not a member; try again.
             SessionExpired: The session was lost. This process is not a member; join again.
             OutcomeUnknown: Sent, but not confirmed in time.

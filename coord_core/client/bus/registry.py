@@ -181,7 +181,7 @@ class BusRegistry:
                 # If the bus is still open, the error means that the session was lost, which has ended the group membership. So join
                 # the group again.
                 self._check_open()
-        member = await self._group.join(metadata, timeout)
+        member = await self._group.join(metadata, timeout, rejoin=False)
         if self._closed:  # The bus was closed during the join. Leave the group here, because no other task will.
             await self._leave_group(member)
             self._check_open()

@@ -2,7 +2,7 @@
 has the blocking forms.
 
 A process is a member for as long as its session lives, whatever connections break. If the session is lost, the membership is
-over.  With `rejoin=True`, the member then joins again: `rejoining` has the requests for that.
+over.  Unless `rejoin=False` was given, the member then joins again: `rejoining` has the requests for that.
 """
 
 import asyncio
@@ -92,14 +92,14 @@ class GroupChange:
 
 
 class AsyncJoinedMember:
-    """This process as a member of a group, until it leaves or its session is lost.
+    """This process as a member of a group, until it leaves or an operator removes it.
 
         member = await client.group("/workers").join(b"idle")
         await member.update(b"busy")
         await member.leave()
 
-    Made by `AsyncDistributedMembershipGroup.join`. With `rejoin=True`, it joins again after
-    a lost session.
+    Made by `AsyncDistributedMembershipGroup.join`. After a lost session, it joins again: see
+    `rejoin` there.
 
     Attributes:
         member: Number of the member; never reused. It changes when the member joins again.
@@ -119,6 +119,11 @@ class AsyncJoinedMember:
         self._rejoiner = rejoiner
         # Set when the membership has ended, and no other one will follow.
         self._gone = asyncio.Event()
+        # Set while `wait_gone` returns: when the member is gone, and by default also until it has joined again.
+        self._out = asyncio.Event()
+        self._first_member = joined.member
+        # Whether the last thing that the program has learned from this object is that it is no member.
+        self._is_reported_out = False
         self._unregister: Callable[[], None] = lambda: None
         self._work = client.driver().work
         self._start_membership(joined.member)
@@ -130,7 +135,7 @@ class AsyncJoinedMember:
             self._stop_rejoining()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.member} of {self.path}{'' if self.is_member_locally() else ', gone'}>"
+        return f"<{type(self).__name__} {self.member} of {self.path}{'' if self._is_leased() else ', gone'}>"
 
     def is_member_locally(self) -> bool:
         """Return whether this process may assume that it is a member.
@@ -138,17 +143,20 @@ class AsyncJoinedMember:
         True until it leaves or its session's lease ends, and again when it has rejoined. Sends
         nothing.
         """
-        deadline_ms = self._client.lease_deadline_ms()
-        return self._is_held() and deadline_ms is not None and clock_ms() < deadline_ms
+        is_member = self._is_leased()
+        self._is_reported_out = not is_member
+        return is_member
 
     async def wait_gone(self) -> None:
         """Wait until this process is not a member any more.
 
-        With `rejoin=True`, a lost session does not end the wait. It ends when the member leaves,
-        an operator removes it, or the client is closed.
+        It ends when the member leaves, an operator removes it, or the client is closed. Unless
+        `rejoin=True` was given, it also ends at a lost session. The member may then still come
+        back: call `leave` to prevent that.
         """
         self._client.check_loop()
-        await self._gone.wait()
+        await self._out.wait()
+        self._is_reported_out = True
 
     @ends
     async def leave(self) -> None:
@@ -175,7 +183,7 @@ class AsyncJoinedMember:
     async def update(self, metadata: Data, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
         """Replace this member's metadata.
 
-        With `rejoin=True`, the client keeps the metadata during an outage, and sends it afterwards.
+        If the member joins again, the client keeps the metadata in an outage, and sends it afterwards.
         The call then raises nothing, except `OutcomeUnknown` if you pass a `timeout`. It can wait
         until the lease ends. Just after an operator has removed the member, it may raise nothing
         either: use `wait_gone` to learn of that.
@@ -237,7 +245,7 @@ class AsyncJoinedMember:
                 self._stop_membership()
                 raise self._feed.ended from None
         except BaseException:
-            if self.is_member_locally() and not self._client.is_over():
+            if self._is_leased() and not self._client.is_over():
                 self._client.driver().submit_and_forget(GroupLeave(self._full_path, self.member))
             self._stop_membership()
             raise
@@ -245,8 +253,22 @@ class AsyncJoinedMember:
     def _is_held(self) -> bool:
         return self._feed.ended is None
 
+    def _is_leased(self) -> bool:
+        deadline_ms = self._client.lease_deadline_ms()
+        return self._is_held() and deadline_ms is not None and clock_ms() < deadline_ms
+
+    def _is_replaced_by(self, join: GroupJoin) -> bool:
+        """Return whether a new join of this client is the program's own way to come back after a loss of this member."""
+        if self._rejoiner is None or self._rejoiner.hides_losses or join.path != self._full_path:
+            return False
+        if self._is_reported_out:
+            return True
+        was_lost = self.member != self._first_member or not self._is_leased()
+        return was_lost and self._rejoiner.has_had(join.metadata)
+
     def _start_membership(self, member: MemberId) -> None:
         self.member = member
+        self._out.clear()
         # Notifications for the member are acknowledged at once, without waiting for listeners. Each listener gets the changes
         # through a separate subscription.
         self._feed = Feed(self._client.driver(), SubscriptionId(member), LogIndex(member))
@@ -260,6 +282,7 @@ class AsyncJoinedMember:
         if self._gone.is_set():
             return
         self._gone.set()
+        self._out.set()
         self._unregister()
         self._stop_rejoining()
         self._stop_calls()
@@ -288,6 +311,8 @@ class AsyncJoinedMember:
         while (rejoiner := self._rejoiner) is not None:
             self._stop_calls()
             rejoiner.stop_updating()
+            if not rejoiner.hides_losses:
+                self._out.set()
             if await rejoiner.was_removed(self._feed):
                 logger.warning("an operator has removed member %d from %s, so it does not join again", self.member, self.path)
                 break
@@ -349,7 +374,9 @@ class AsyncDistributedMembershipGroup(Handle):
         return f"<{type(self).__name__} {self.path}>"
 
     @undone_by("leave")
-    async def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool = False) -> AsyncJoinedMember:
+    async def join(
+        self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool | None = None
+    ) -> AsyncJoinedMember:
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
@@ -362,10 +389,12 @@ class AsyncDistributedMembershipGroup(Handle):
                 case.
             rejoin: After a lost session, join again in the background, with the latest metadata
                 and a new number. This ends when the member leaves, an operator removes it, or
-                the client is closed. If this first call raises, nothing joins later.
+                the client is closed. If this first call raises, nothing joins later. None: do
+                so unless the session is shared or detached, or the program joins again itself.
+                True: `wait_gone` also waits through a lost session.
 
         Raises:
-            InvalidRequest: `rejoin` is set, but the session is shared or detached.
+            InvalidRequest: `rejoin` is True, but the session is shared or detached.
             Unavailable, DiskFull, Busy: This process is not a member; try again.
             SessionExpired: The session was lost. This process is not a member; join again.
             OutcomeUnknown: Sent, but not confirmed in time.
@@ -375,22 +404,31 @@ class AsyncDistributedMembershipGroup(Handle):
         self._follow_successor()
         callbacks = dict(self._callbacks)
         content, wait_ms = data("metadata", metadata), announce_ms(timeout)
-        if check_bool("rejoin", rejoin) and not self._client.has_own_session:
+        hides_losses = rejoin is not None and check_bool("rejoin", rejoin)
+        if hides_losses and not self._client.has_own_session:
             message = "rejoin=True cannot work in a shared or detached session, because the client ends with it: use another client"
             raise InvalidRequest(message, field="rejoin")
         # Other members' listeners may call the new member, and the new member can accept calls only once it knows its member id. So
         # a member with callbacks joins without waiting, and then waits for the listeners in a second request.
         first_ms = 0 if callbacks else wait_ms
         operation = GroupJoin(self._full_path, content, self._owner, first_ms, is_inside(), bool(callbacks))
+        await self._leave_replaced_members(operation)
         joined = await announce(self._client.driver(), operation, self._full_path, first_ms)
         assert isinstance(joined, Joined)
-        rejoiner = Rejoiner(self, operation) if rejoin else None
+        rejoins = self._client.has_own_session if rejoin is None else rejoin
+        rejoiner = Rejoiner(self, operation, hides_losses=hides_losses) if rejoins else None
         member = AsyncJoinedMember(self._client, self.path, joined, callbacks, rejoiner)
         if station_of(content) is None:  # a bus joins a group, too, but registers its consumers instead
             member._unregister = self._client.registrations.add(f"member of {self.path}")
         if wait_ms != first_ms:
             await member._announce_join(wait_ms)
         return member
+
+    async def _leave_replaced_members(self, join: GroupJoin) -> None:
+        """A program that joins again itself after a loss must not be listed twice."""
+        members = (role for role in self._client.roles if isinstance(role, AsyncJoinedMember))
+        for member in [each for each in members if each._is_replaced_by(join)]:
+            await member.leave()
 
     def callback[C: Callable[..., Any]](self, name: str = "") -> Callable[[C], C]:
         """Register a function that other members can call; a decorator.

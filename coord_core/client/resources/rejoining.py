@@ -1,4 +1,4 @@
-"""`Rejoiner`: the requests of a member with `rejoin=True` after its membership has ended.  `group` has the member itself.
+"""`Rejoiner`: the requests of a member that joins again, after its membership has ended.  `group` has the member itself.
 
 Rules (ADR 103):
 - A member counts as removed only if the cluster says so in the session in which it has joined.
@@ -30,7 +30,9 @@ POLL_INTERVAL_S = 1.0
 class Rejoiner:
     """Each method retries until it succeeds or is cancelled.  `feed` is the ended subscription of the last membership."""
 
-    def __init__(self, group: Handle, first_join: GroupJoin) -> None:
+    def __init__(self, group: Handle, first_join: GroupJoin, *, hides_losses: bool) -> None:
+        #: Whether `rejoin=True` was given, so that the program leaves lost sessions to the client.
+        self.hides_losses = hides_losses
         #: The latest metadata that the program has set, whether the cluster has it or not.
         self.metadata = first_join.metadata
         # This reference also keeps an unpickled client open, which closes itself when its handles are gone.
@@ -40,6 +42,10 @@ class Rejoiner:
         self._full_path = first_join.path
         self._join = replace(first_join, announce_ms=0, from_listener=False)
         self._updating: asyncio.Task[None] | None = None
+
+    def has_had(self, metadata: bytes) -> bool:
+        """Return whether this is the member's first or latest metadata."""
+        return metadata in (self._join.metadata, self.metadata)
 
     async def was_removed(self, feed: Feed) -> bool:
         """Return whether an operator has removed the member.  Its subscription also ends with its session, or with its rights."""

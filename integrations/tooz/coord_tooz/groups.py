@@ -110,7 +110,7 @@ class ToozGroups:
 
     def join(self, group_id: bytes, capabilities: bytes) -> None:
         """Raises `GroupNotCreated`, `MemberAlreadyExist`."""
-        joined = self._client.group(group_path(group_id)).join(capabilities, timeout=0)
+        joined = self._client.group(group_path(group_id)).join(capabilities, timeout=0, rejoin=False)
         try:
             if self.member(group_id, decode_id(self._label)).member != joined.member:
                 raise coordination.MemberAlreadyExist(group_id, decode_id(self._label))

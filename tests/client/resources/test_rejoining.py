@@ -1,4 +1,4 @@
-"""A member with `rejoin=True` is in its group once, with its latest metadata, until it leaves or an operator removes it."""
+"""A member that joins again is in its group once, with its latest metadata, until it leaves or an operator removes it."""
 
 import asyncio
 import gc
@@ -183,3 +183,69 @@ async def test_member_is_listed_once_after_any_sequence_of_events(local, nodes, 
     await asyncio.gather(*updates)
     await until_listed(admin, latest)
     await until_async(member.is_member_locally)
+
+
+# --- the default -----------------------------------------------------------------------------------------------------------------
+
+
+async def test_member_comes_back_by_default_and_wait_gone_reports_the_loss(shell, local, client, admin):
+    member = await shell.go(client.group("/g").join, b"here")
+    first = member.member
+    async with local.outage([client]):
+        await shell.go(member.wait_gone)
+    await until_async(member.is_member_locally)
+    await until_listed(admin, b"here")
+    assert member.member > first
+    gone = shell.start(member.wait_gone)
+    await admin.group("/g").members()
+    assert not gone.done()
+    await admin.group("/g").remove(member.member)
+    await gone
+    await until_async(lambda: unwrapped(member)._gone.is_set())
+    await until_listed(admin)
+
+
+def unwrapped(member):
+    return getattr(member, "_inner", member)
+
+
+@ASYNC_ONLY
+@pytest.mark.parametrize("is_back", [False, True])
+@pytest.mark.parametrize("noticed_by", ["wait_gone", "is_member_locally", "session"])
+async def test_program_that_joins_again_itself_is_listed_once(local, client, admin, noticed_by, is_back):
+    former = await client.group("/g").join(b"first")
+    first = former.member
+    async with local.outage([client]):
+        if noticed_by == "wait_gone":
+            await former.wait_gone()
+        elif noticed_by == "is_member_locally":
+            assert not former.is_member_locally()
+    if is_back:
+        await until_async(lambda: former.member > first)
+    member = await client.group("/g").join(b"first" if noticed_by == "session" else b"second")
+    assert former._gone.is_set()
+
+    async def is_alone():
+        return [each.member for each in await admin.group("/g").members()] == [member.member]
+
+    await until_async(is_alone)
+
+
+@ASYNC_ONLY
+async def test_further_member_replaces_none_that_the_program_still_uses(local, client):
+    group = client.group("/g")
+    first = await group.join(b"first")
+    async with local.outage([client]):
+        await first.wait_gone()
+    await until_async(first.is_member_locally)
+    others = [await group.join(b"other"), await group.join(b"other")]
+    assert [each.member for each in await group.members()] == [each.member for each in (first, *others)]
+
+
+@ASYNC_ONLY
+async def test_member_of_a_detached_session_ends_with_it_by_default(local, admin):
+    async with AsyncClient(local.url, detached=Detached("/job")) as client:
+        member = await client.group("/g").join()
+        await admin.end_session(client.session.session_id, force=True)
+        await member.wait_gone()
+        assert member._gone.is_set()

@@ -137,7 +137,7 @@ class Membership:
         """Join with the client of the worker's session."""
 
         def join() -> None:
-            self._member = client.group(self._path).join(msgspec.json.encode(self._info), 0)
+            self._member = client.group(self._path).join(msgspec.json.encode(self._info), 0, rejoin=False)
 
         cleanup.put("the worker's membership", join)
 
