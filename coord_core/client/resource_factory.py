@@ -239,7 +239,7 @@ class AsyncResourceFactory:
         return AsyncBarrier(self._core, self._core._check_handle_path(path), parties, self._core._owner_with_label(label))
 
     @makes_handle
-    def election(self, path: ResourcePath, *, label: str | None = None, takeover: str = "fence") -> AsyncDistributedLeaderElection:
+    def election(self, path: ResourcePath, *, label: str | None = None, takeover: str = "wait") -> AsyncDistributedLeaderElection:
         """Return a handle of the leader election at `path`.
 
             async with client.election("/scheduler").lead() as leadership:
@@ -251,7 +251,8 @@ class AsyncResourceFactory:
             path: Name of the election.
             label: Shown to people who ask who leads. Default: the client's label.
             takeover: For a client with a detached session: what to do if an earlier attempt
-                leads. "fence": lead at once, in a new epoch. "wait": as for `lock`.
+                leads. "wait": lead when it has closed its client, or its lease has ended.
+                "fence": lead at once, although it may still believe that it leads.
 
         Raises:
             InvalidRequest: An argument is not valid; the message names it.

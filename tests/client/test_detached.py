@@ -122,10 +122,19 @@ async def test_later_attempt_with_takeover_fence_gets_the_lock_at_once(shell: Sh
     assert new.token > old.token
 
 
-async def test_retried_job_becomes_leader_at_once_in_a_new_epoch(shell: Shell, node: list[str]) -> None:
+async def test_retried_job_leads_only_when_the_earlier_attempt_has_stopped(shell: Shell, node: list[str]) -> None:
+    first = worker(shell, node)
+    old = (await shell.go(first.election("/e").enter)).epoch
+    new = await shell.go(worker(shell, node, attempt=2).election("/e").enter)
+    assert not new.is_leader_locally()
+    await shell.go(first.close)
+    assert await shell.go(new.wait_elected, TIMEOUT_S) > old
+
+
+async def test_retried_job_that_fences_becomes_leader_at_once_in_a_new_epoch(shell: Shell, node: list[str]) -> None:
     first = worker(shell, node)
     old = await shell.go(first.election("/e").enter)
-    election = worker(shell, node, attempt=2).election("/e")
+    election = worker(shell, node, attempt=2).election("/e", takeover="fence")
     new = await shell.go(election.enter)
     assert new.epoch > old.epoch
     assert not await shell.go(election.is_leader, old.epoch)

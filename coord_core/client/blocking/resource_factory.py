@@ -220,7 +220,7 @@ class ResourceFactory(BaseClient):
         """
         return Barrier(self._client, self._inner.barrier(path, parties, label=label))
 
-    def election(self, path: ResourcePath, *, label: str | None = None, takeover: str = "fence") -> DistributedLeaderElection:
+    def election(self, path: ResourcePath, *, label: str | None = None, takeover: str = "wait") -> DistributedLeaderElection:
         """Return a handle of the leader election at `path`.
 
             with client.election("/scheduler").lead() as leadership:
@@ -232,7 +232,8 @@ class ResourceFactory(BaseClient):
             path: Name of the election.
             label: Shown to people who ask who leads. Default: the client's label.
             takeover: For a client with a detached session: what to do if an earlier attempt
-                leads. "fence": lead at once, in a new epoch. "wait": as for `lock`.
+                leads. "wait": lead when it has closed its client, or its lease has ended.
+                "fence": lead at once, although it may still believe that it leads.
 
         Raises:
             InvalidRequest: An argument is not valid; the message names it.

@@ -87,7 +87,7 @@ class AsyncDistributedLeaderElection(Handle):
     Made by `AsyncClient.election`.
     """
 
-    def __init__(self, client: Core, path: str, owner: Owner, *, fences: bool = True) -> None:
+    def __init__(self, client: Core, path: str, owner: Owner, *, fences: bool = False) -> None:
         super().__init__(client, path)
         self._owner = owner
         self._fences = fences

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from coord_core import AsyncClient, Client
     from coord_core.protocol.elections import Candidate
+    from coord_core.protocol.locks import ListedSession
 
 CLAIMS = "/airflow/claims/"
 #: Seconds for which the cluster remembers which DAG run has claimed a schedule interval.  Without a limit, the records would pile
@@ -81,7 +82,7 @@ class LeaderCheck:
         claimed = await client.value(self.claim).get() if self.claim else None
         if claimed is not None and not _is_claim_of(self.claimant, claimed.value):
             return await self._follow_claim(client, claimed.value, report)
-        leader, is_ours = await (self._enter_election(client) if self.stands else self._read_leader(client, report))
+        leader, is_ours = await (self._enter_election(client, report) if self.stands else self._read_leader(client, report))
         if leader is None:
             return None
         if claimed is None and (outdated := await self._check_later_intervals(client, leads=is_ours)):
@@ -157,12 +158,24 @@ class LeaderCheck:
             return None, False
         return leader, leader.owner.label == self.member
 
-    async def _enter_election(self, client: AsyncClient) -> tuple[Candidate | None, bool]:
+    async def _enter_election(self, client: AsyncClient, report: Callable[[str], None]) -> tuple[Candidate | None, bool]:
         """Make the client's session a candidate, if it is not one.  Return the leader, and whether it is this session."""
         election = client.election(self.election)
         candidacy = await election.enter()
         leader = await election.leader()
-        return leader, leader is not None and leader.candidate == candidacy.candidate
+        if leader is None:
+            return None, False
+        if leader.candidate == candidacy.candidate:
+            return leader, True
+        leading_name = await _read_session_name(client, leader.session)
+        if leading_name is None:
+            present = await election.leader()
+            if present is None or present.epoch != leader.epoch:
+                return None, False  # It has just ended, so it may have been an earlier try.
+        elif leading_name == await _read_session_name(client, client.session.session_id or 0):
+            report(f"an earlier try of this task still leads {self.election}; waiting until its work has stopped")
+            return None, False
+        return leader, False
 
     async def _check_later_intervals(self, client: AsyncClient, *, leads: bool) -> MustNotRun | None:
         """Refuse an unclaimed interval if another deployment has gone on to a later one."""
@@ -300,5 +313,18 @@ def _with_outcome(claimant: str, outcome: str) -> bytes:
 
 async def read_session_ttl_s(client: AsyncClient, session: int) -> float | None:
     """Return the TTL of a session, or None if it has ended or this client may not see it."""
-    listing = await client.list_sessions(limit=1, after=session - 1)
-    return next((row.ttl_ms / 1000 for row in listing.rows if row.session == session), None)
+    row = await _read_session(client, session)
+    return None if row is None else row.ttl_ms / 1000
+
+
+async def _read_session_name(client: AsyncClient, session: int) -> str | None:
+    """Return the name that the sessions of all tries of a task have.  None: it is not detached, has ended, or is hidden."""
+    row = await _read_session(client, session)
+    if row is None or row.detached is None:
+        return None
+    return row.detached.name
+
+
+async def _read_session(client: AsyncClient, session: int) -> ListedSession | None:
+    listing = await client.list_sessions(limit=1, after=max(0, session - 1))
+    return next((row for row in listing.rows if row.session == session), None)

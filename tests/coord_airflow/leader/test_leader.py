@@ -18,6 +18,7 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.leader_check import LeaderCheck
 from coord_airflow.operators.leader import ResignOperator
 from coord_airflow.sensors.leader import LeaderSensor
+from coord_airflow.session import TaskSession
 from coord_airflow.triggers.leader import CandidateTrigger, LeaderTrigger
 
 import coord_core
@@ -298,6 +299,25 @@ def test_run_scope_shares_one_epoch_and_task_scope_does_not(client: coord_core.C
     done = run(dag)
     assert done.states == {"run1": "success", "run2": "success", "task1": "success", "task2": "skipped"}
     assert done.result("run1")["epoch"] == done.result("run2")["epoch"]
+
+
+@pytest.mark.parametrize("on_not_leader", ["wait", "skip", "fail"])
+def test_retry_of_a_sensor_waits_for_its_earlier_try(
+    client: coord_core.Client, monkeypatch: pytest.MonkeyPatch, on_not_leader: Any
+):
+    """If it took that try for another candidate and skipped, nobody would do the work."""
+
+    def stop_earlier_try(*_: Any) -> float:
+        seen.append(client.election("/section").leader().epoch)
+        earlier.close()
+        return 0.01
+
+    monkeypatch.setattr(LeaderSensor, "_get_next_poke_interval", stop_earlier_try)
+    sensor = LeaderSensor(task_id="leads", election="/section", scope="task", on_not_leader=on_not_leader)
+    with CoordHook().open(detached=TaskSession.of(task_context()).detached()) as earlier:
+        old, seen = earlier.election("/section").enter().epoch, []
+        assert sensor.execute(task_context(try_number=2))["epoch"] > old
+    assert seen == [old]
 
 
 async def test_trigger_continues_with_a_new_session_when_its_session_expires(
