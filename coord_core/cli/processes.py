@@ -6,8 +6,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
-from pathlib import Path
+from collections.abc import Iterable
 
 from coord_core.system.descriptors import open_files
 from coord_core.system.parent_death import die_with_parent
@@ -21,12 +20,6 @@ _GROUP_SIGNALS = (*ENDING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH)
 _UNFORWARDED_SIGNAL_NAMES = "KILL STOP CHLD PIPE XFSZ TTIN TTOU SEGV BUS FPE ILL TRAP SYS"
 #: Signals that are passed on to a command.
 FORWARDED = tuple(sorted(signal.valid_signals() - {signal.Signals[f"SIG{name}"] for name in _UNFORWARDED_SIGNAL_NAMES.split()}))
-
-#: The environment variable with the pid of the command's watchdog process (guard).  The command's descendants inherit the variable,
-#: so they can be found even after they have left the command's process group.
-MARK = "COORD_GUARD"
-#: The Unix session (setsid(2)) of `coord` and its commands.  The watchdog process (guard) starts its own.
-_UNIX_SESSION = os.getsid(0)
 
 #: How often a process checks whether its parent is alive, if the kernel does not notify it.
 _POLL_INTERVAL_S = 0.2
@@ -99,38 +92,6 @@ def signal_group(group: int, signum: int) -> bool:
     except PermissionError:  # the remaining processes have changed their user
         return False
     return True
-
-
-def marked_processes(guard: int) -> Iterator[int]:
-    """Yield the processes that a guard's command has started, as far as the system tells (Linux; those of the same user)."""
-    mark = f"{MARK}={guard}".encode()
-    with contextlib.suppress(FileNotFoundError):
-        for pid in filter(str.isdigit, os.listdir("/proc")):
-            with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
-                if mark in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
-                    yield int(pid)
-
-
-def groups_of_command(group: int, guard: int) -> set[int]:
-    """Return a command's group, and those that its processes have made, as timeout(1) does.  A daemon has left the session."""
-    groups = {group}
-    for pid in marked_processes(guard):
-        with contextlib.suppress(OSError):  # the process has exited
-            if os.getsid(pid) == _UNIX_SESSION:
-                groups.add(os.getpgid(pid))
-    return groups
-
-
-def signal_command(group: int, guard: int, *signals: int) -> None:
-    """Send signals to all `groups_of_command`.  `group` is first, as the search takes time; last, if the caller is in it."""
-    is_own = group == os.getpgrp()
-    for signum in signals:
-        if not is_own:
-            signal_group(group, signum)
-        for each in groups_of_command(group, guard) - {group}:
-            signal_group(each, signum)
-        if is_own:
-            signal_group(group, signum)
 
 
 def forward(signum: int, group: int, pid: int | None) -> None:

@@ -3,7 +3,7 @@
 - `clocks`: the clocks of all deadlines in the client.
 - `forks`: detects objects that were made before a fork.  `descriptors`: lists open files.
 - `pidfds`: signals a process and waits for its end, without the risk of a reused pid.
-- `parent_death`: lets a child process end with its parent.
+- `parent_death`: lets a child process end with its parent, and a process adopt orphans.
 - `greenlets`: how to wait and start threads where gevent or eventlet has patched the process.
 - `event_loop`: chooses between uvloop and asyncio's own loop.  `thread_loop`: makes the loop of a background thread.
 - `atomic_file`: replaces a file in one step.

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from coord_core.cli.processes import ForkedProcess
-from tests.support.dev_cluster import COORD, TIMEOUT_S
+from tests.support.dev_cluster import COORD, TIMEOUT_S, is_running
 from tests.support.waiting import until
 
 LAPTOP = {**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parents[1] / "laptop")}
@@ -78,6 +78,18 @@ def test_command_runs_under_a_lock(url: str) -> None:
     leaves_one = [*words[:-3], "--linger", "0", *words[-3:], "sleep 100 & exit 7"]
     assert subprocess.run(leaves_one, env=LAPTOP, timeout=50, check=False).returncode == 7
     assert subprocess.run([*words, "kill -TERM $$"], env=LAPTOP, timeout=50, check=False).returncode == 128 + 15
+
+
+@pytest.mark.slow
+def test_child_in_another_unix_session_ends_with_a_broken_lock(url: str) -> None:
+    """Without /proc, coord asks ps(1)."""
+    script = "setsid sh -c 'trap \"\" TERM; echo $$ $COORD_FENCING_TOKEN; exec sleep 100' & wait"
+    words = [*COORD, "--url", url, "lock", "/jobs/daemon", "--", "sh", "-c", script]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, env=LAPTOP) as process:
+        pid, token = process.stdout.readline().split()
+        run(*COORD, "--url", url, "locks", "break", "/jobs/daemon", "--token", token, "--reason", "a test")
+        assert not is_running(int(pid))
+        assert process.wait(TIMEOUT_S) == 76
 
 
 @pytest.mark.slow

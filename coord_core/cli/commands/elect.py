@@ -76,8 +76,9 @@ def elect(
     COMMAND runs without a shell, in its own process group.  Signals are passed on to it.  The environment of COMMAND has
     COORD_ELECTION_NAME, COORD_EPOCH and COORD_URL.  The exit code is that of COMMAND.
 
-    If the lease cannot be renewed, or the leadership is transferred, the group gets SIGTERM and then SIGKILL, before another
-    process can be elected.  Let the systems that COMMAND writes to check the epoch, too: each later leader has a larger one.
+    If the lease cannot be renewed, or the leadership is transferred, all processes of COMMAND get SIGTERM and then SIGKILL, before
+    another process can be elected.  Let the systems that COMMAND writes to check the epoch, too: each later leader has a larger
+    one.
 
     A process that does not lead yet goes on waiting through an outage of the cluster, however long that is.
 
@@ -90,7 +91,7 @@ def elect(
       75        this process was not elected in time
       76        the leadership was lost, and COMMAND was ended
       126, 127  COMMAND cannot be started
-      128 + N   signal N ended COMMAND
+      128 + N   signal N ended COMMAND, or its background processes
     """
     if watch or not command:
         if command or (watch and (on_elected or on_lost)):

@@ -8,6 +8,7 @@ and releases the lock when the command has ended.
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import signal
 import sys
@@ -23,7 +24,6 @@ from coord_core.cli.durations import DURATION, show_duration
 from coord_core.cli.exits import CommandFailed, Exit, exit_of
 from coord_core.cli.names import LOCK
 from coord_core.cli.settings import Settings, pass_settings
-from coord_core.cli.supervisor.background import LINGER_SECONDS, linger_option
 from coord_core.cli.supervisor.child import Child
 from coord_core.cli.supervisor.guard import CommandGuard
 from coord_core.cli.supervisor.lease_times import OutageNotes, check_kill_after, kill_after_option
@@ -99,7 +99,11 @@ Examples:
     "-N", "--permits", type=click.IntRange(1, 10_000), help="Allow this many holders at a time: a semaphore instead of a lock."
 )
 @kill_after_option
-@linger_option
+@click.option(
+    "--linger",
+    type=DURATION,
+    help="When COMMAND has ended, wait this long for its background processes; then terminate them, and fail.  [default: no limit]",
+)
 @click.option(
     "--order",
     metavar="NUMBER|DATE",
@@ -117,23 +121,23 @@ def lock(
     skip_exit_code: int | None,
     permits: int | None,
     kill_after: float | None,
-    linger: float,
+    linger: float | None,
     order: str | None,
     command: tuple[str, ...],
 ) -> int:
     """Run COMMAND while holding the lock NAME.
 
-    The lock is released when COMMAND ends, and the exit code is that of COMMAND.
+    The lock is released when COMMAND and its background processes have ended, and the exit code is that of COMMAND.  A daemon
+    that has called setsid is not waited for.
 
     COMMAND runs without a shell, in its own process group.  Signals are passed on to it.  The environment of COMMAND has
     COORD_LOCK_NAME, COORD_FENCING_TOKEN and COORD_URL.
 
-    If the lease cannot be renewed, the group gets SIGTERM and then SIGKILL, before another process can get the lock.  The group
-    is also killed if this process itself is killed, or is stopped until the lease ends.  If COMMAND leaves processes behind, the
-    lock is held until they have ended; after --linger, they are terminated.
+    If the lease cannot be renewed, all processes of COMMAND, also its daemons, get SIGTERM and then SIGKILL, before another
+    process can get the lock.  They are also killed if this process itself is killed, or is stopped until the lease ends.
 
-    This cannot stop daemons that have called setsid, requests that were already sent, or a machine that is paused as a whole.
-    Let the systems that COMMAND writes to check the fencing token.
+    This cannot stop processes of other users, containers, requests that were already sent, or a machine that is paused as a
+    whole.  Let the systems that COMMAND writes to check the fencing token.
 
     With --once-per, start the same command on several machines.  One runs it.  The others wait, print nothing, and exit with 0;
     if it fails or is killed, the next one runs it.  The period counts from the start of the `coord lock` that has succeeded.
@@ -152,7 +156,7 @@ def lock(
       75        the lock was not acquired; see --skip-exit-code
       76        the lease was lost or the lock was broken, and COMMAND was ended
       126, 127  COMMAND cannot be started
-      128 + N   signal N ended COMMAND
+      128 + N   signal N ended COMMAND, or its background processes
     """
     if no_wait and wait is not None:
         raise click.UsageError("use either --wait or --no-wait, not both")
@@ -161,6 +165,7 @@ def lock(
     if once_per is not None and (permits is not None or order is not None):
         raise click.UsageError("--once-per cannot be combined with -N or --order")
     wait = 0.0 if no_wait else wait
+    linger = math.inf if linger is None else linger
     options = LockOptions(settings, name, ttl, wait, permits, kill_after, order, linger, once_per, skip_exit_code)
     with command_and_guard(settings, command) as (child, guard):
         return asyncio.run(_run_under_lock(options, child, guard))
@@ -183,7 +188,7 @@ class LockOptions:
     #: The sort key in the lock's queue: a number, a date or a time.
     order: str | None = None
     #: Seconds for which background processes may outlive the command.
-    linger: float = LINGER_SECONDS
+    linger: float = math.inf
     #: The period of --once-per in seconds; None: the command runs each time.
     once_per: float | None = None
     #: The exit code if the command is skipped; None: 0 with --once-per, otherwise 75.

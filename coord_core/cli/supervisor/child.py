@@ -2,7 +2,7 @@
 
 It is forked while this process has only one thread and has loaded almost nothing.  Then it waits on a pipe for its environment,
 and calls exec when the lock is held.  If this process is killed, the kernel kills the command (PR_SET_PDEATHSIG) and the guard
-kills its group.
+kills its other processes.
 
 Job control: the group starts in the background of its terminal.  When it uses the terminal (SIGTTIN, SIGTTOU) and this process is
 in the foreground, the group becomes the foreground group.  When the command is suspended there (Ctrl-Z), this process takes the
@@ -74,16 +74,22 @@ class Child:
             os.close(self._error_pipe)
         if not self._has_ended:
             self._has_ended = True
-            signal_group(self.pid, signal.SIGKILL)
-            self._process.reap()
-            self._take_terminal_back()
+            if not self._is_number_reused():
+                signal_group(self.pid, signal.SIGKILL)
+            self.reap()
 
     def send(self, signum: int) -> None:
         """Pass a signal on.  A command that is continued gets the terminal's foreground again, if it had it."""
+        if self._has_ended or self._is_number_reused():
+            return
+        if self._process.wait_status is not None:
+            forward(signum, self.pid, None)
+            if signum == signal.SIGTSTP:  # no command is left whose stop would suspend this process
+                os.kill(os.getpid(), signal.SIGSTOP)
+            return
         if signum == signal.SIGCONT and self._terminal is not None:
             self._lend_terminal()
-        if not self._has_ended:
-            forward(signum, self.pid, self.pid if self._process.wait_status is None else None)
+        forward(signum, self.pid, self.pid)
 
     def poll(self) -> bool:
         """Return whether the command has ended.  It is not reaped, so that its group's number is not reused before `reap`."""
@@ -93,7 +99,19 @@ class Child:
 
     def reap(self) -> int:
         """Wait for the end of the command, and return its wait status.  The rest of its group runs until `end`."""
-        return self._process.reap()
+        status = self._process.reap()
+        self._take_terminal_back()  # Ctrl-C has to reach this process while it waits for the rest
+        return status
+
+    def _is_number_reused(self) -> bool:
+        """Return whether another process has got the command's pid.  That can happen only when its group is empty."""
+        if self._process.wait_status is None:
+            return False
+        try:
+            os.getpgid(self.pid)
+        except ProcessLookupError:
+            return False
+        return True
 
     # --- terminal job control -----------------------------------------------------------------------------------------------------
 

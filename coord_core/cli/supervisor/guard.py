@@ -3,11 +3,11 @@
 The lease holder, the process that renews the lease, cannot do this itself: it may be stopped (SIGSTOP, a debugger), starved or
 killed just when the lease runs out.  The command would then continue although it no longer holds the lock.  So the guard is forked
 before anything else is loaded.  It watches a deadline in shared memory, which the holder extends with each renewal, and signals the
-command's group, and the groups that its processes have made, as timeout(1) does:
+command's processes (`command_processes`), also those in other process groups and Unix sessions:
 
-    lease at risk   deadline - grace      SIGTERM to the group
-    lease ends      deadline              SIGKILL to the group
-    holder exits    its pipe is closed    SIGKILL to the group, then the session is ended, so that its lock is free at once
+    lease at risk   deadline - grace      SIGTERM
+    lease ends      deadline              SIGKILL
+    holder exits    its pipe is closed    SIGKILL, then the session is ended, so that its lock is free at once
 
 The deadline is earlier than the end of the lease, by a margin that the holder chooses.  It is stored for two clocks:
 `coord_core.client.clock`, which counts suspended time, and the wall clock, which may be the only one that shows a pause of a
@@ -15,8 +15,8 @@ virtual machine.  The deadline has passed if it has passed on either clock.
 
 The guard cannot help against:
 
-- processes that have left the Unix session (setsid, a container runtime).  But if it finds one of them after the holder was killed,
-  it does not end the session before its lease ends;
+- processes of another user, and those that a service starts for the command (a container runtime, systemd, sshd).  But if it finds
+  one of them after the holder was killed, it does not end the session before its lease ends;
 - a pause of the guard together with the command (a frozen cgroup, a paused virtual machine, a suspended laptop): it kills the
   command up to `POLL_INTERVAL_S` after the pause;
 - a process in an uninterruptible system call;
@@ -32,12 +32,12 @@ import mmap
 import os
 import select
 import signal
-import sys
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from coord_core.cli.processes import FORWARDED, MARK, ForkedProcess, close_inherited, marked_processes, signal_command
+from coord_core.cli.processes import FORWARDED, ForkedProcess, close_inherited
+from coord_core.cli.supervisor.command_processes import MARK, CommandProcesses, name_this_process_as_guard
 from coord_core.system.clocks import clock, moved_forward_ns, on_wall_clock_ns, read_together
 
 if TYPE_CHECKING:
@@ -108,23 +108,27 @@ def _to_nanoseconds(seconds: float) -> int:
 class CommandGuard:
     """The lease holder's handle on the guard: sets the deadline, and ends the guard after the command."""
 
-    def __init__(self, group: int | None = None, end_session: Callable[[int], None] | None = None) -> None:
+    def __init__(
+        self, group: int | None = None, end_session: Callable[[int], None] | None = None, *, adopter: int | None = None
+    ) -> None:
         """Fork the guard of process group `group`.  Call this while the process has only one thread.
 
         None: the guard makes its own group, with its `pid` as the number, for commands that are started there one after the other.
 
-        `end_session`: called in the guard with the lease holder's session, if the holder was killed and the group has ended.
+        `end_session`: called in the guard with the lease holder's session, if the holder was killed and the command has ended.
+        `adopter`: the process that gets the command's orphans.
         """
         self._shared = _SharedState()
         read_end, self._pipe = os.pipe()
         self.pid = os.fork()
         if self.pid == 0:
-            _run_guard(self._shared, os.getpid() if group is None else group, read_end, end_session)
+            _run_guard(self._shared, group or os.getpid(), adopter, read_end, end_session)
         self._process = ForkedProcess(self.pid)
         if group is None:
             with contextlib.suppress(PermissionError, ProcessLookupError):  # the watchdog has already set its process group
                 os.setpgid(self.pid, self.pid)
         os.close(read_end)
+        self.processes = CommandProcesses(group or self.pid, self.pid, adopter)
 
     @property
     def mark(self) -> dict[str, str]:
@@ -176,12 +180,15 @@ class CommandGuard:
             os.write(self._pipe, word)
 
 
-def _run_guard(shared: _SharedState, group: int, pipe: int, end_session: Callable[[int], None] | None) -> NoReturn:
+def _run_guard(
+    shared: _SharedState, group: int, adopter: int | None, pipe: int, end_session: Callable[[int], None] | None
+) -> NoReturn:
     """Run the guard process.  It ends with `os._exit`, so that no exit handler of the lease holder runs here."""
     try:
         _detach_from_parent(pipe, leads_group=group == os.getpid())
-        is_orphaned = _enforce_deadline(shared, group, pipe)
-        if is_orphaned and end_session is not None and shared.session and _has_ended(group):
+        processes = CommandProcesses(group, os.getpid(), adopter)
+        is_orphaned = _enforce_deadline(shared, processes, pipe)
+        if is_orphaned and end_session is not None and shared.session and _has_ended(processes):
             end_session(int(shared.session))
     finally:
         os._exit(0)
@@ -189,6 +196,7 @@ def _run_guard(shared: _SharedState, group: int, pipe: int, end_session: Callabl
 
 def _detach_from_parent(pipe: int, *, leads_group: bool) -> None:
     """Ignore signals that are meant for the command, and close all inherited files: others may wait until they are closed."""
+    name_this_process_as_guard()
     if leads_group:
         os.setpgid(0, 0)
     else:
@@ -201,45 +209,40 @@ def _detach_from_parent(pipe: int, *, leads_group: bool) -> None:
     close_inherited(pipe)
 
 
-def _has_ended(group: int) -> bool:
-    """Wait until no process of the command is left.  Return False if some remain, for example unreaped orphans.
-
-    Those that have left the Unix session may still run.
-    """
+def _has_ended(processes: CommandProcesses) -> bool:
+    """Wait until no process of the command is left.  Return False if some remain, such as those of another user."""
     end = clock() + END_SECONDS_MAX
     while clock() < end:
-        try:
-            os.killpg(group, 0)
-        except ProcessLookupError:
-            if not any(marked_processes(os.getpid())):
-                return True
-        except PermissionError:  # a process that has changed its user may still run
-            if sys.platform != "darwin":  # on macOS, this error also means that the last process is not reaped yet
-                return False
+        if not processes.running(daemons=True):
+            return True
         time.sleep(0.05)
     return False
 
 
-def _enforce_deadline(shared: _SharedState, group: int, pipe: int) -> bool:
-    """Return when the group was killed or the guard is not needed any more.  True: the lease holder has exited."""
+def _enforce_deadline(shared: _SharedState, processes: CommandProcesses, pipe: int) -> bool:
+    """Return when the command was killed or the guard is not needed any more.  True: the lease holder has exited."""
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
     while True:
+        if shared.act == Act.NOTHING:
+            processes.follow()
         now = clock()
         deadline = shared.end()
         if now >= deadline:
             shared.act = Act.KILLED
-            signal_command(group, os.getpid(), signal.SIGKILL)
+            processes.kill(daemons=True)
             return False
         if now >= deadline - shared.grace and shared.act == Act.NOTHING:
             shared.act = Act.TERMINATED
-            signal_command(group, os.getpid(), signal.SIGTERM, signal.SIGCONT)  # a stopped process cannot react to SIGTERM
+            processes.terminate(daemons=True)
         next_look = deadline if shared.act else deadline - shared.grace
-        if poll.poll(1000 * min(POLL_INTERVAL_S, max(0.0, next_look - now))):
+        if poll.poll(1000 * min(POLL_INTERVAL_S, max(0.0, next_look - clock()))):
             word = os.read(pipe, 1)
             if word == b"":
                 shared.act = Act.KILLED
-                signal_command(group, os.getpid(), signal.SIGKILL)
+                processes.kill(daemons=True)
                 return True
             if word == _EXIT_MESSAGE:
+                if shared.act:  # this process may know of daemons that the lease holder cannot find
+                    processes.kill(daemons=True)
                 return False

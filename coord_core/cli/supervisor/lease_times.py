@@ -65,7 +65,7 @@ class OutageNotes:
 
     def __init__(self, command: str, note: Callable[[str], None]) -> None:
         self._command = command
-        self._note = note
+        self.note = note
         self._since: float | None = None
         self._is_reported = False
 
@@ -79,7 +79,7 @@ class OutageNotes:
         elif self._since is not None:
             if self._is_reported:
                 goes_on = "has already got SIGTERM" if has_asked else "goes on"
-                self._note(f"coord: connected again after {show_duration(now - self._since)}: {self._command} {goes_on}")
+                self.note(f"coord: connected again after {show_duration(now - self._since)}: {self._command} {goes_on}")
             self._since, self._is_reported = None, False
 
     def _report_ongoing_outage(self, now: float, asked_at: float, refusal: str, *, has_asked: bool) -> None:
@@ -92,6 +92,6 @@ class OutageNotes:
             left = show_duration(asked_at - now)
             goes_on = f"{self._command} goes on, and gets SIGTERM in {left}"
             if refusal:
-                self._note(f"coord: {refusal}.  {goes_on} if the leader still refuses it then")
+                self.note(f"coord: {refusal}.  {goes_on} if the leader still refuses it then")
             else:
-                self._note(f"coord: no leader answers: {goes_on} if none answers until then")
+                self.note(f"coord: no leader answers: {goes_on} if none answers until then")

@@ -1,7 +1,7 @@
 """Runs a command under a lease, for `coord lock`, `coord elect` and `coord group join`.
 
 It forwards signals, extends the guard's deadline (`guard`) while the lease is renewed, and returns the exit code: the command's, or
-76 if the lease was lost.
+76 if the lease was lost.  It is never 0 if `coord` has ended a part of the command's work.
 """
 
 import asyncio
@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING
 
 from coord_core.cli.client import client_and_target, run
 from coord_core.cli.exits import CommandFailed, Exit
-from coord_core.cli.processes import ENDING, FORWARDED, exit_code_of, not_ignored, signal_command, signal_group
+from coord_core.cli.processes import ENDING, FORWARDED, exit_code_of, not_ignored, signal_group
 from coord_core.cli.settings import Settings
-from coord_core.cli.supervisor.background import LINGER_SECONDS, end_background
+from coord_core.cli.supervisor.background import LINGER_SECONDS, Background
 from coord_core.cli.supervisor.child import Child
 from coord_core.cli.supervisor.guard import Act, CommandGuard
 from coord_core.cli.supervisor.lease_times import EndTimes, OutageNotes
 from coord_core.system.clocks import clock
+from coord_core.system.parent_death import adopt_orphans
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
@@ -60,7 +61,8 @@ def command_and_guard(settings: Settings, words: Sequence[str]) -> Iterator[tupl
     # This process must learn of the command's end, even if it has inherited SIGCHLD as ignored or blocked.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
-    guard = CommandGuard(child.pid, partial(_end_session, settings, os.getpid()))
+    adopter = os.getpid() if adopt_orphans() else None
+    guard = CommandGuard(child.pid, partial(_end_session, settings, os.getpid()), adopter=adopter)
     try:
         yield child, guard
     finally:
@@ -84,7 +86,7 @@ def guard_of_many(command: str) -> Iterator[CommandGuard]:
     finally:
         try:
             guard.leave_group()
-            for pause in end_background(guard.pid, guard.pid, command, linger, STOP_SECONDS):
+            for pause in Background(guard.processes, command, STOP_SECONDS).end(linger):
                 time.sleep(pause)
         finally:
             signal_group(guard.pid, signal.SIGKILL)
@@ -155,13 +157,27 @@ def _ignore_signal(signum: int) -> None:
 
 
 async def run_under_lease(lease: CommandLease, child: Child, environment: dict[str, str], signals: Signals, linger: float) -> int:
-    """Run the command and return its exit code when its whole group has ended.  Raises `CommandFailed`: 76 if the lease was lost.
+    """Run the command, and return its exit code when its background processes have ended.
 
-    `linger`: seconds for which the rest of the group may outlive the command.
+    `linger`: seconds for which they may outlive the command.  Raises `CommandFailed`: 76 if the lease was lost, and 128 + the
+    number of a signal if the command has succeeded, but that signal has ended its background processes.
     """
     guard = lease.guard
+    stopped_by: int | None = None
+
+    def forward(signum: int) -> None:
+        nonlocal stopped_by
+        # A command that gets the signal says with its exit code whether its work is complete.  One that has ended cannot.
+        if signum == signals.ending and child.poll() and guard.processes.running(daemons=False):
+            stopped_by = signum
+        child.send(signum)
+
+    def is_stopping() -> bool:
+        return signals.ending is not None or guard.act is not Act.NOTHING
+
+    background = Background(guard.processes, child.words[0], lease.kill_after, is_stopping=is_stopping, note=lease.notes.note)
     lease.move_deadline()
-    with signals.forwarding_to(child.send), _watch_command_exit(child, guard) as ended:
+    with signals.forwarding_to(forward), _watch_command_exit(child, guard) as ended:
         child.start(environment | guard.mark)
         while not ended.is_set():
             lease.move_deadline()
@@ -169,13 +185,18 @@ async def run_under_lease(lease: CommandLease, child: Child, environment: dict[s
                 async with asyncio.timeout(lease.interval):
                     await ended.wait()
         code = exit_code_of(child.reap())
-        if signals.ending is not None:  # the background processes have got the termination signal too, so shorten the wait for them
-            linger = min(linger, lease.kill_after)
-        for pause in end_background(child.pid, guard.pid, child.words[0], linger, lease.kill_after):
+        for pause in background.end(linger):
             lease.move_deadline()
             await asyncio.sleep(min(pause, lease.interval))
         child.end()
     lease.check()
+    if not guard.is_alive():
+        stopped_by = signal.SIGKILL
+    if stopped_by is None and background.was_terminated:
+        stopped_by = signal.SIGTERM
+    if code == 0 and stopped_by is not None:
+        why = f"{child.words[0]} has succeeded, but {signal.Signals(stopped_by).name} has stopped its background processes"
+        raise CommandFailed(128 + stopped_by, why)
     return code
 
 
@@ -210,7 +231,7 @@ class CommandLease:
         self._revoked = ""
         # When the command is killed, according to the last lease.
         self._kill_at = 0.0
-        self._notes = notes
+        self.notes = notes
         ttl = self._session.ttl
         self._times = EndTimes.of(ttl, kill_after)
         self.kill_after = self._times.kill_after
@@ -230,7 +251,7 @@ class CommandLease:
             self._kill_at = kill_at = min(self._kill_at, clock() + self._times.kill_after)
         self.guard.hold_until(kill_at, self._times.kill_after)
         if deadline:
-            self._notes.update(
+            self.notes.update(
                 clock(),
                 is_connected=self._session.state is self._connected,
                 asked_at=kill_at - self._times.kill_after,
@@ -280,9 +301,10 @@ def _watch_command_exit(child: Child, guard: CommandGuard) -> Iterator[asyncio.E
 
     def check_command() -> None:
         if not guard.is_alive() and guard.act is Act.NOTHING:
-            signal_command(child.pid, guard.pid, signal.SIGKILL)  # the command must not run without its watchdog
+            guard.processes.kill(daemons=True)  # the command must not run without its watchdog
         if child.poll():
             ended.set()
+        _reap_orphans(child, guard)
 
     loop.add_signal_handler(signal.SIGCHLD, check_command)
     check_command()
@@ -290,3 +312,12 @@ def _watch_command_exit(child: Child, guard: CommandGuard) -> Iterator[asyncio.E
         yield ended
     finally:
         loop.remove_signal_handler(signal.SIGCHLD)
+
+
+def _reap_orphans(child: Child, guard: CommandGuard) -> None:
+    """Reap the processes that this one has adopted.  The command and the guard are left to their own classes."""
+    with contextlib.suppress(ChildProcessError):
+        while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
+            if ended.si_pid in (child.pid, guard.pid):
+                return
+            os.waitpid(ended.si_pid, 0)

@@ -254,10 +254,9 @@ guard.shut_down()
 
 #: Scripts that record the pid of the process that the test checks.
 IGNORES_SIGTERM_SCRIPT = "trap '' TERM; echo $$ > $0.pid; echo up; while :; do sleep 0.05; done"
-#: A script whose background process leaves the Unix session with `setsid`, so the guard does not kill that process.  The process
-#: ends half a second after the script.
+#: A script whose background process leaves the Unix session with `setsid`.
 SCATTERED_SCRIPT = """
-setsid sh -c "while kill -0 $$; do sleep 0.05; done; sleep 0.5" 2>/dev/null &
+setsid sleep 600 &
 echo $! > $0.pid; echo up; wait
 """
 

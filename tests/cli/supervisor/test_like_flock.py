@@ -10,6 +10,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,7 +19,7 @@ from typing import Any
 import pytest
 
 import coord_core
-from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, is_running, without_waiting_notes
+from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, is_running
 from tests.support.waiting import until
 
 TOOLS = {"flock": ["flock", "flock.lock"], "timeout": ["timeout", "60"], "nohup": ["nohup"]}
@@ -274,14 +275,39 @@ def test_background_output_filter_of_a_script_finishes_writing(shell: Shell, run
 
 @pytest.mark.more
 def test_lock_is_held_until_background_processes_have_ended(shell: Shell) -> None:
-    script = "(while kill -0 $$ 2>&-; do sleep 0.01; done; echo alone; until [ -e go ]; do sleep 0.01; done) & exit 4"
-    words = [*COORD, "lock", "/job", "--linger", "1m", "--", "sh", "-c", script]
-    with coord_core.connect(shell.url) as client, shell.started(*words) as process:
-        assert process.stdout.readline() == "alone\n"
+    script = "(until [ -e go ]; do sleep 0.01; done) & echo $!; exit 4"
+    with coord_core.connect(shell.url) as client, shell.started(*COORD, "lock", "/job", "--", "sh", "-c", script) as process:
+        pid = int(process.stdout.readline())
+        assert f"sh (pid {pid})" in next(line for line in process.stderr if "waiting for the background processes of sh" in line)
         assert client.lock("/job").locked()
         shell.write("go", b"")
-        out, said = process.communicate(timeout=TIMEOUT_S)
-        assert (out, without_waiting_notes(said), process.returncode) == ("", "", 4)
+        assert (*process.communicate(timeout=TIMEOUT_S), process.returncode) == ("", "", 4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("runner", "code"), [("lock", 0), ("elect", 143), ("group", 143)])
+def test_only_coord_lock_waits_for_longer_than_ten_seconds(shell: Shell, runner: str, code: int) -> None:
+    assert shell.run(runner, "sh", "-c", "(sleep 13 && touch done) &")[0] == code
+    assert (shell.directory / "done").exists() == (code == 0)
+
+
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize(("way", "code"), [("SIGTERM", 143), ("SIGINT", 130), ("--linger", 143), ("guard", 137), ("break", 76)])
+def test_run_whose_background_work_is_killed_fails_and_is_not_recorded(shell: Shell, way: str, code: int) -> None:
+    """The background processes of a script ignore SIGINT."""
+    path = f"/nightly/{way.strip('-')}"
+    words = [*COORD, "lock", path, "--once-per", "20h", *(["--linger", "0.1"] if way == "--linger" else []), "--"]
+    script = "(while kill -0 $$ 2>&-; do sleep 0.01; done; echo $COORD_GUARD; exec sleep 600) &"
+    with coord_core.connect(shell.url) as client, shell.started(*words, "sh", "-c", script) as process:
+        guard = process.stdout.readline()
+        if way == "guard":
+            os.kill(int(guard), signal.SIGKILL)
+        elif way == "break":
+            client.lock(path).break_(client.lock(path).holder().token, "a test")
+        elif way != "--linger":
+            process.send_signal(signal.Signals[way])
+        assert process.wait(TIMEOUT_S) == code
+    assert shell.run("alone", *words, "echo", "again")[:2] == (0, "again\n")
 
 
 @pytest.mark.more
@@ -292,7 +318,7 @@ def test_lingering_process_is_killed_and_reported_despite_the_quiet_option(shell
         "alone", *COORD, "-q", "lock", "/job", "--ttl", "1m", "--linger", "0", "--kill-after", "15s", "--", "sh", "-c", script
     )
     pid, asked = out.split()
-    assert (code, asked, is_running(int(pid))) == (0, "asked", False)
+    assert (code, asked, is_running(int(pid))) == (128 + signal.SIGTERM, "asked", False)
     assert f"terminating stubborn (pid {pid})" in said
 
 
@@ -319,3 +345,47 @@ def test_process_started_with_the_timeout_program_does_not_outlive_the_lock(shel
             process.send_signal(signal.SIGTERM if way == "terminated" else signal.SIGKILL)
         with lock.acquire(TIMEOUT_S):
             assert not is_running(pid)
+
+
+#: Scripts that print the pid of a process that ignores SIGTERM, and has left the command's Unix session.
+STUBBORN = "sh -c 'trap \"\" TERM; echo $$; exec sleep 600'"
+DAEMONS = {
+    "orphan without environment": f"(env -i setsid {STUBBORN} &); sleep 600",
+    "child": f"setsid {STUBBORN} & wait",
+    "orphan": f"(setsid {STUBBORN} &); sleep 600",
+    "under a nested lock": shlex.join([*COORD, "lock", "/inner", "--", "sh", "-c", f"(setsid {STUBBORN} &); sleep 600"]),
+}
+
+
+@pytest.mark.quick(0, more=2)
+@pytest.mark.parametrize(
+    ("runner", "daemon", "way"),
+    [("lock", daemon, way) for daemon in DAEMONS for way in ("session ended", "SIGKILL")]
+    + [("lock", "child", "SIGTERM"), ("elect", "orphan", "session ended"), ("group", "orphan", "session ended")],
+)
+def test_daemon_ends_before_the_session_of_a_stopped_command(shell: Shell, runner: str, daemon: str, way: str) -> None:
+    words = [*shell.before(runner)[:-1], "--kill-after", "0.5", "--", "sh", "-c", DAEMONS[daemon]]
+    with coord_core.connect(shell.url) as client, shell.started(*words) as process:
+        pid = int(process.stdout.readline())
+        try:
+            (session,) = (row.session for row in client.list_sessions().rows if row.owner and row.owner.pid == process.pid)
+            if way == "session ended":
+                client.end_session(session)
+            else:
+                time.sleep(1)  # nothing shows when the guard has seen the new process
+                process.send_signal(signal.Signals[way])
+            until(lambda: client.session_lease_left_ms(session) is None)
+            assert not is_running(pid)
+        finally:
+            if is_running(pid):
+                os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.more
+def test_orphans_are_reaped_and_an_inherited_child_is_left_alone(shell: Shell) -> None:
+    """A shell that ends with `exec` leaves its children to `coord`."""
+    script = "orphan=$(true & echo $!); while kill -0 $orphan 2>&-; do sleep 0.01; done"
+    words = shlex.join([*shell.before("lock"), "sh", "-c", script])
+    code, out, said = shell.run("alone", "sh", "-c", f"sleep 600 >&- 2>&- & echo $!; exec {words}")
+    assert (code, said, is_running(int(out))) == (0, "", True)
+    os.kill(int(out), signal.SIGKILL)
