@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 _RETRY_DELAY_S = 1.0
 #: The most candidates that the cluster lists.
 _CANDIDATES_MAX = 1000
+#: How often the agent checks whether an operator has broken the lock of its name.
+_NAME_CHECK_INTERVAL_S = 0.5
 #: The default `min_remaining` of a `LeaderSensor`, in seconds.
 _MIN_REMAINING_S = 30.0
 
@@ -204,7 +206,8 @@ async def _participate_in_election(participation: Participation, client: AsyncCl
         await _retry_until_answered(participation, partial(election.on_election, elected, lost))
         participation.settings.note(f"coord: {participation.member} is a candidate in {participation.election}")
         notify_systemd("READY=1")
-        report(f"{await participation.health.wait_unhealthy(report)}; resigning")
+        why = await _run_until_first_completes(participation.health.wait_unhealthy(report), _wait_name_lost(name))
+        report(f"{why}; resigning")
         await lost()  # run the --on-lost hook before another agent becomes the leader
 
     async def withdraw(election: AsyncDistributedLeaderElection) -> None:
@@ -245,12 +248,12 @@ async def _record_first_leader(participation: Participation, client: AsyncClient
         participation.settings.note(f"coord: could not record which deployment has led first: {error.message}")
 
 
-async def _run_until_first_completes(*calls: Coroutine[Any, Any, Any]) -> None:
+async def _run_until_first_completes(*calls: Coroutine[Any, Any, Any]) -> Any:
     """Return or raise as the first of the calls does, and cancel the others."""
     tasks = [asyncio.create_task(call) for call in calls]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        done.pop().result()
+        return done.pop().result()
     finally:
         for task in tasks:
             task.cancel()
@@ -270,6 +273,13 @@ async def _acquire_name_lock(participation: Participation, name: AsyncDistribute
         where = f"on {holder.owner.host}, process {holder.owner.pid}"
         _report_waiting(participation, f"another agent has the name {participation.member}, {where}; this one waits for the name")
     await name.acquire()
+
+
+async def _wait_name_lost(name: AsyncDistributedLock) -> str:
+    """Wait until this agent no longer has the name, as after `coord locks break`.  Return the reason for resigning."""
+    while name.is_held_locally():  # noqa: ASYNC110 - no event covers every way to lose a lock
+        await asyncio.sleep(_NAME_CHECK_INTERVAL_S)
+    return f"this agent has lost the lock {name.path}"
 
 
 async def _release_name_lock(name: AsyncDistributedLock) -> None:

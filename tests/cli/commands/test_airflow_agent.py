@@ -96,6 +96,19 @@ def test_second_agent_with_the_same_name_does_not_campaign_until_the_first_exits
 
 
 @pytest.mark.slow
+def test_agent_whose_name_is_broken_resigns_before_the_next_one_campaigns(cluster: Dev, client: Client) -> None:
+    name = client.lock("/a/broken/eu")
+    with agent(cluster, "/a/broken", "eu") as first:
+        until(lambda: leading_pid(client, "/a/broken") == first.pid, what="the first leading")
+        with agent(cluster, "/a/broken", "eu") as second:
+            until(name.waiters, what="the second waiting")
+            name.break_(name.holder().token, "a test")
+            assert leading_pid(client, "/a/broken") != first.pid
+            until(lambda: leading_pid(client, "/a/broken") == second.pid, what="the second leading")
+            until(name.waiters, what="the first waiting")
+
+
+@pytest.mark.slow
 def test_paused_agent_that_lost_its_name_waits_until_the_name_is_free(cluster: Dev, client: Client, tmp_path: Path) -> None:
     """--on-lost has run once for each time that --on-elected ran."""
     said, log = tmp_path / "said", tmp_path / "log"

@@ -101,6 +101,21 @@ def test_healthy_worker_behind_broken_ones_sends_the_task(fleet, reading_user, t
     assert (fleet.take(), len(fleet.refused)) == ("a", 0)
 
 
+@pytest.mark.more
+@pytest.mark.usefixtures("_no_meter")
+def test_dispatcher_whose_lock_is_broken_stands_by_again(fleet, caplog):
+    for _ in range(2):
+        fleet.start()
+    fleet.park("a")
+    assert fleet.take() == "a"
+    first = fleet.lock.holder()
+    fleet.lock.break_(first.token, "a test", force=True)
+    until(lambda: "a test" in caplog.text, "it learns of the break")
+    fleet.park("b")
+    assert fleet.take() == "b"
+    until(lambda: [each.session for each in fleet.lock.waiters()] == [first.session], "it stands by")
+
+
 @on_both_brokers
 @pytest.mark.parametrize("workers", [1, 3])
 def test_lock_rests_while_the_broker_is_down_for_all(fleet, monkeypatch, caplog, workers):

@@ -65,7 +65,7 @@ class LeaderSensor(HoldLimit, Interruptible):
     the sensor has passed, whatever its trigger rule is.
 
     `scope`: what must lead.  "deployment": the deployment, through its agent.  "dag_run": this DAG run; all its sensors on the
-    election pass.  "task": this task; its next try leads at once, in a new epoch.  Runs and tasks lead for `hold` seconds, or
+    election pass.  "task": this task; its next try waits, and gets a new epoch.  Runs and tasks lead for `hold` seconds, or
     until a `ResignOperator` runs.  The tasks before that operator renew the leadership, and are stopped if it is lost.
 
     `member`: name of the deployment, as configured for its agent.  Default: `[coord] deployment`.

@@ -184,6 +184,8 @@ class TaskDispatcher:
                 with term.sending:
                     if term.is_over:
                         return
+                    if not term.lock.is_held_locally():  # an operator may have broken the lock
+                        raise _StoppedError
                     if time.monotonic() >= kept_due_s:
                         kept_due_s = self._send_kept_tasks(client, term)
                     if parked is not None:
