@@ -81,3 +81,15 @@ def test_control_z_gives_the_shell_back_and_fg_continues_the_command(cluster: De
     terminal.expect("code 0")
     terminal.type("exit\n")
     assert terminal.exit_code() == 0
+
+
+def test_control_c_ends_the_wait_for_background_processes(cluster: Dev) -> None:
+    """The command has had the terminal, and its background process ignores SIGINT."""
+    script = "echo ready; read line; sleep 600 &"
+    terminal = Terminal([*COORD, "--url", cluster.url, "lock", "/background", "--kill-after", "0.1", "--", "sh", "-c", script])
+    terminal.expect("ready")
+    terminal.type("\n")
+    terminal.expect("waiting for the background processes of sh: sleep")
+    terminal.type("\x03")
+    terminal.expect("SIGINT has stopped its background processes")
+    assert terminal.exit_code() == 130
