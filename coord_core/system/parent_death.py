@@ -31,5 +31,5 @@ def adopt_orphans() -> bool:
     """
     is_set = False
     if sys.platform == "linux":
-        is_set = _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0
+        is_set = not _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     return is_set
