@@ -229,7 +229,7 @@ class ClientSession:
         if self.session_id is None:
             self._restart_session_if_lost()
         if type(operation) in _RELEASE_TYPES:
-            key = operation.path, operation.token  # type: ignore[union-attr]
+            key: GrantKey = operation.path, operation.token  # type: ignore[union-attr, assignment]
             self._held.pop(key, None)
             self._revocations.grants.pop(key, None)
         elif type(operation) is ElectionResign:

@@ -68,7 +68,7 @@ _DONE = Done()
 
 
 class Semaphore(Queued):
-    __slots__ = ("holders", "is_set", "limit", "taken", "timer")
+    __slots__ = ("holders", "is_set", "limit", "refused_limit", "taken", "timer")
 
     kind: ClassVar[str] = "semaphore"
 
@@ -76,6 +76,9 @@ class Semaphore(Queued):
         self.limit = limit
         #: True if an operator has set the limit.  The semaphore then exists even without holders and waiters.
         self.is_set = False
+        #: The own limit at which a request was last refused while work was parked, until the semaphore changes.  0: none.  Without
+        #: it, parked work with that limit would be called and parked again without a pause.
+        self.refused_limit = 0
         #: The number of permits that all holders have together.
         self.taken = 0
         #: By fencing token, in the order in which they were granted.
@@ -92,8 +95,8 @@ class Semaphore(Queued):
         return self.holders[token].attachment if token in self.holders else None
 
     def has_capacity(self, permits: int) -> bool:
-        """Whether a new request would get this many permits at once."""
-        return self.waiters is None and self.taken + permits <= self.limit
+        """Whether parked work can expect to get this many permits at once."""
+        return self.waiters is None and self.taken + permits <= (self.refused_limit or self.limit)
 
 
 class SemaphoreRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -114,10 +117,11 @@ class ExtendedSemaphoreRow(SemaphoreRow, frozen=True, array_like=True, gc=False)
 
 
 class LimitedSemaphoreRow(ExtendedSemaphoreRow, frozen=True, array_like=True, gc=False):
-    """A semaphore whose waiters have limits of their own.  Exists from version 7 on."""
+    """A semaphore whose callers have limits of their own.  Exists from version 7 on."""
 
     #: In the order of `waiters`.
     limits: list[int] = []
+    refused_limit: int = 0
 
 
 _decode = msgspec.msgpack.Decoder(list[LimitedSemaphoreRow]).decode
@@ -171,6 +175,8 @@ class Semaphores(Claims[Semaphore]):
         if semaphore.waiters is None and _has_capacity(semaphore, claim):
             return NotGranted("parked") if is_behind_parked else self._grant(semaphore, claim)
         if operation.wait_ms == 0:
+            if semaphore.has_capacity(claim.permits) and self._entry.awaited_locks.is_awaited(claim.path):
+                semaphore.refused_limit = claim.limit
             return _not_granted("busy", semaphore)
         failure = self._enqueue(semaphore, claim, operation.wait_ms, operation.order)
         if (
@@ -321,6 +327,7 @@ class Semaphores(Claims[Semaphore]):
     def _serve_waiters(self, path: str, semaphore: Semaphore) -> None:
         """Serve waiters while there are permits; remove an unused semaphore."""
         self._entry.awaited_locks.may_have_capacity(path)
+        semaphore.refused_limit = 0
         while (claim := self._next_live_waiter(semaphore)) is not None:
             if _would_wait_for_ever(semaphore, claim):
                 semaphore.limit = claim.limit
@@ -409,15 +416,15 @@ class Semaphores(Claims[Semaphore]):
         size = len(path) + CLAIM_ROW_BYTES * (1 + len(holders) + len(waiters))
         row = path, semaphore.limit, semaphore.is_set, holders, waiters
         later = _extended_row_fields(semaphore)
-        if limits := _limits_of_waiters(semaphore):
-            return LimitedSemaphoreRow(*row, *later, limits), size
+        if any(limits := _limited_row_fields(semaphore)):
+            return LimitedSemaphoreRow(*row, *later, *limits), size
         return (ExtendedSemaphoreRow(*row, *later) if any(later) else SemaphoreRow(*row)), size
 
     def restore(self, rows: msgspec.Raw) -> int:
         found: list[LimitedSemaphoreRow] = decode(_decode, rows)
         for row in found:
             semaphore = self.named(row.limit)
-            semaphore.is_set = row.is_set
+            semaphore.is_set, semaphore.refused_limit = row.is_set, row.refused_limit
             for holder in row.holders:
                 claim = self._restore_row(row.path, holder, self._held)
                 semaphore.holders[claim.token] = claim
@@ -474,8 +481,8 @@ def _semaphore_state(path: str, semaphore: Semaphore) -> tuple[Any, ...]:
     holders, waiters = list(map(claim_state, semaphore.holders.values())), list(map(claim_state, queue(semaphore)))
     state = path, semaphore.limit, semaphore.is_set, holders, waiters
     later = _extended_row_fields(semaphore)
-    if limits := _limits_of_waiters(semaphore):
-        return *state, *later, limits
+    if any(limits := _limited_row_fields(semaphore)):
+        return *state, *later, *limits
     return (*state, *later) if any(later) else state
 
 
@@ -484,10 +491,10 @@ def _extended_row_fields(semaphore: Semaphore) -> tuple[TimerRow | None, Sorting
     return None if semaphore.timer is None else semaphore.timer.row(), sorting_row(semaphore)
 
 
-def _limits_of_waiters(semaphore: Semaphore) -> list[int]:
-    """Return the field that `LimitedSemaphoreRow` adds; empty if no waiter has a limit."""
+def _limited_row_fields(semaphore: Semaphore) -> tuple[list[int], int]:
+    """Return the fields that `LimitedSemaphoreRow` adds.  The list is empty if no waiter has a limit."""
     limits = [claim.limit for claim in queue(semaphore)]
-    return limits if any(limits) else []
+    return (limits if any(limits) else []), semaphore.refused_limit
 
 
 def _find_claim_with_same_permits(claims: Iterable[Claim], by: Claim) -> Claim | None:

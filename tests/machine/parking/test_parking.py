@@ -316,6 +316,23 @@ def test_as_many_parked_messages_are_delivered_as_the_semaphore_has_permits(log:
     assert called(log) == ["2", "3", "4"]
 
 
+def test_piece_with_a_lower_limit_is_called_again_only_after_a_release(log: Log) -> None:
+    """The semaphore has free permits, so the piece would otherwise be called and parked without a pause."""
+    holder, worker, consumer = log.open(), log.open(), log.open()
+    consume(consumer)
+    tokens = [holder.taken(limit=10) for _ in range(2)]
+    park(worker, "strict", gate="/s")
+    assert called(log) == ["strict"]
+    commit(consumer, 1)
+    assert isinstance(worker.take(limit=2, wait_ms=0), NotGranted)
+    park(worker, "strict", gate="/s")
+    assert called(log) == []
+    log.machine = restored(written(log.machine))
+    holder.give(tokens[0])
+    assert called(log) == ["strict"]
+    worker.taken(limit=2)
+
+
 def test_message_that_needs_several_permits_is_delivered_only_when_enough_are_free(log: Log) -> None:
     """Otherwise a piece would be called, find too few permits, be parked and be called again without end."""
     holder, worker = log.open(), log.open()
