@@ -30,6 +30,12 @@ WORDS = _CommandWords()
 class CommandRunner(click.Command):
     """A command of `coord` whose last argument is COMMAND.  It explains words in places where they mean something else."""
 
+    def invoke(self, ctx: click.Context) -> object:
+        from coord_core.cli.logs import log_as_supervisor
+
+        log_as_supervisor()
+        return super().invoke(ctx)
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if ctx.resilient_parsing:  # click is parsing for shell completion, so skip the checks
             return super().parse_args(ctx, args)

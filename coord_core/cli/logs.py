@@ -6,9 +6,12 @@ import sys
 from typing import TextIO
 
 from coord_core.cli.settings import Settings
+from coord_core.system.spool import spool_stderr
 from coord_core.text import escaped
 
 _PRIORITIES = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
+#: How long a command waits until a line is written, so that it appears before the next output of its child.
+_IN_ORDER_S = 0.1
 
 
 class OneLine(logging.Formatter):
@@ -42,11 +45,18 @@ def is_journal(file: TextIO) -> bool:
 def log_as_node(settings: Settings) -> None:
     """Set up logging for `coord server`: info and above; with -q only warnings, with -v also debug messages.
 
-    The audit log is always complete.
+    The audit log does not depend on the level.  The process never waits for the reader of its log.
     """
     level = logging.WARNING if settings.quiet else logging.DEBUG if settings.verbose else logging.INFO
-    _configure_logging(OneLine(for_journal=is_journal(sys.stderr)), level)
+    formatter = OneLine(for_journal=is_journal(sys.stderr))
+    spool_stderr(format_notice=lambda text: formatter.format(logging.LogRecord("coord", logging.WARNING, "", 0, text, (), None)))
+    _configure_logging(formatter, level)
     logging.getLogger("coord.audit").setLevel(logging.INFO)
+
+
+def log_as_supervisor() -> None:
+    """For a command that runs until it is stopped, or beside another program: its lease must not depend on its log."""
+    spool_stderr(wait_s=_IN_ORDER_S)
 
 
 def log_as_command(settings: Settings) -> None:

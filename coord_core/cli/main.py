@@ -22,6 +22,7 @@ from coord_core.cli.output import FORMATS, OUTPUT_HELP
 from coord_core.cli.settings import Settings, color_wanted
 from coord_core.cli.standard_files import escape_unprintable, open_missing
 from coord_core.errors import CoordError, InvalidConfig, Unavailable
+from coord_core.system.spool import drain_stderr
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
@@ -238,6 +239,8 @@ def run(arguments: Sequence[str] | None = None, *, is_shared_url: bool = False) 
         return _handle_broken_pipe()
     except Exception as error:  # noqa: BLE001 - the last resort of a command line: say it in one line
         return _report_error(error, show_traceback=_asks_for_traceback(arguments))
+    finally:
+        drain_stderr()
 
 
 def _report_error(error: Exception, *, show_traceback: bool) -> int:

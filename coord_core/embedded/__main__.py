@@ -6,6 +6,7 @@ import sys
 
 from coord_core.embedded.directory import EmbeddedDirectory
 from coord_core.embedded.node_host import NodeHost
+from coord_core.system.spool import drain_stderr, spool_stderr
 
 
 async def run(path: str) -> None:
@@ -25,4 +26,6 @@ if __name__ == "__main__":
     # Ignore these signals: they reach the whole process group, and the parent program still needs the node.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
+    spool_stderr()
     asyncio.run(run(sys.argv[1]))
+    drain_stderr()

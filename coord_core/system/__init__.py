@@ -7,6 +7,7 @@
 - `greenlets`: how to wait and start threads where gevent or eventlet has patched the process.
 - `event_loop`: chooses between uvloop and asyncio's own loop.  `thread_loop`: makes the loop of a background thread.
 - `atomic_file`: replaces a file in one step.
+- `spool`: writes a log without waiting for its reader.
 - `malloc`: keeps the heap from growing.
 - `signatures`: reads a function's signature, whatever its annotations are.
 - `interpreter`: starts another Python that finds the same modules.

@@ -27,6 +27,7 @@ from coord_core.cli.airflow_health import FAILURES_MAX, SchedulerHealth, is_http
 from coord_core.cli.client import client_and_target
 from coord_core.cli.durations import DURATION, show_duration
 from coord_core.cli.exits import CommandFailed, Exit
+from coord_core.cli.logs import log_as_supervisor
 from coord_core.cli.names import ELECTION, GROUP
 from coord_core.cli.settings import Settings, pass_settings
 from coord_core.cli.supervisor.hooks import HOOK, Hooks
@@ -122,6 +123,7 @@ def airflow_agent(
     """
     if len(member.encode()) > LABEL_BYTES_MAX:  # the cluster would truncate it, so two names could become equal
         raise click.BadParameter(f"the name is longer than {LABEL_BYTES_MAX} bytes", param_hint="--member")
+    log_as_supervisor()
     _check_ttl(settings, ttl, min_remaining)
     health = _make_health_check(settings, health_url, health_interval)
     return asyncio.run(_run_agent(Participation(settings, election, group, member, ttl, health), on_elected, on_lost))
