@@ -295,6 +295,16 @@ class Machine:
         found = self._sessions.get(session)
         return None if found is None else _session_view(found)
 
+    def holders(self, session: SessionId) -> list[AttachmentId]:
+        """Return the attachments of a session that hold or wait for something, with the first one, which keeps their lease."""
+        found = self._sessions.get(session)
+        if found is None or (first := found.first) is None:
+            return []
+        holding = [each.number for each in found.attachments.values() if self._registry.holdings(each)]
+        if holding and holding[0] != first.number:
+            holding.append(first.number)
+        return holding
+
     def retire(self, session: SessionId, hold_ms: int) -> None:
         """End a detached session for its processes, but let nobody else get what it holds for `hold_ms` of cluster time.
 

@@ -123,6 +123,8 @@ class ReplicaStatus:
     shares_storage: bool = False
     #: Acknowledged entries that a majority has lost.
     lost: LostEntries | None = None
+    #: The index at which the cluster's log began.
+    bootstrap_index: int = 0
 
 
 def with_records(batch: Batch, taken: RecordWrite | None) -> Batch:

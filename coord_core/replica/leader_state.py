@@ -19,7 +19,7 @@ import msgspec
 from coord_core.access.rights import without_secrets
 from coord_core.machine import Machine, SessionView
 from coord_core.machine.base import failures
-from coord_core.protocol.commands import ExpireSession, SetMachineVersion, Tick
+from coord_core.protocol.commands import HTTP_SESSION_SUFFIX, ExpireSession, SetMachineVersion, Tick
 from coord_core.protocol.locks import ListedSession, LockState, SessionRows
 from coord_core.protocol.messages import ATTACHED, KeptAlive, Reply, ServerMessage, Told, keep_alive_interval_ms
 from coord_core.protocol.parking import ParkedScan, ParkingFetch
@@ -35,13 +35,16 @@ from coord_core.replica.reads import ExpiryCheck, QueryRead, Reads, Renewal, Wai
 from coord_core.replica.revocations import RevocationTracker
 from coord_core.replica.timeline import Timeline
 from coord_core.replica.work import Work
-from coord_core.types import SessionId, Term
+from coord_core.types import AttachmentId, SessionId, Term
 
 #: Maximum number of sessions whose expiry is checked in one loop iteration.
 EXPIRIES_PER_TURN = 250
 
 #: Maximum number of sessions from earlier leaders whose leases are started in one loop iteration.
 LEASES_PER_TURN = 1_000
+
+#: A new leader keeps a connection free for each holder for its TTL, but at most for this time.
+AWAITED_MS_MAX = 60_000
 
 #: A session has missed a keep-alive if that is this late.
 LATE_MS = 1_000
@@ -51,6 +54,7 @@ class LeaderState:
     """The state of one leadership, from the moment when the leader is ready."""
 
     __slots__ = (
+        "_absent",
         "_base_ms",
         "_connections",
         "_dismissed",
@@ -97,6 +101,8 @@ class LeaderState:
         self._leases: Leases[SessionId] = Leases()
         # The deadlines, in cluster time, of detached sessions that no process has open.
         self._holds: Leases[SessionId] = Leases()
+        # The processes that held something under an earlier leader, and have not sent a keep-alive to this one yet.
+        self._absent: Leases[AttachmentId] = Leases()
         self._connections = connections
         #: The connection over which each session was last opened or renewed with this leader.
         self._heard_on: dict[SessionId, int] = {}
@@ -128,6 +134,11 @@ class LeaderState:
     def lease_count(self) -> int:
         return len(self._leases) + len(self._holds)
 
+    @property
+    def absent_holders(self) -> int:
+        """The number of connections to keep free for holders.  A session that this leader has not seen yet may be one."""
+        return len(self._absent) + len(self._unseen)
+
     def stamp_ms(self, now_ms: int) -> int:
         return self._base_ms + now_ms - self._since_ms
 
@@ -143,6 +154,8 @@ class LeaderState:
                 self._get_session(session)
             del self._unseen[-LEASES_PER_TURN:]
             self._work.add(LeaderState)
+        for attachment in self._absent.due(lease_ms, LEASES_PER_TURN):
+            self._absent.end(attachment)
         self._overdue += self._revocations.due(lease_ms, self.stamp_ms(now_ms), EXPIRIES_PER_TURN)
         for session in self._leases.due(lease_ms, EXPIRIES_PER_TURN):
             deadline_ms = self._leases.deadline_ms(session)
@@ -219,6 +232,7 @@ class LeaderState:
         """Renew a lease, unless a revocation prevents that.  Return the answer; None if none may be given now."""
         seq, session = renewal.origin.seq, renewal.session
         view = self._get_session(session)
+        self._absent.end(renewal.attachment or AttachmentId(session))
         if view is None:
             return Reply(seq, failures.session_expired(session))
         if (refusal := self._renewal_refusal(view, renewal)) is not None:
@@ -353,6 +367,7 @@ class LeaderState:
                 self._record_renewal_in_timeline(view)
 
     def closed(self, session: SessionId) -> None:
+        self._absent.end(AttachmentId(session))
         self._forget_lease(session)
         self._revocations.update(session, 0)
         if self._timeline is not None:
@@ -371,7 +386,16 @@ class LeaderState:
         view = self._machine.session(session)
         if self._unseen and view is not None and session not in self._leases and session not in self._holds:
             self._start_lease(view, self._started_ms - self._ttl_elapsed_before_leadership_ms(view))
+            self._await_holders(view)
         return view
+
+    def _await_holders(self, view: SessionView) -> None:
+        if not view.is_leased:
+            return
+        if view.detached is not None and HTTP_SESSION_SUFFIX.search(view.detached.name):
+            return  # thousands of these may share the connection of one console
+        for attachment in self._machine.holders(view.session):
+            self._absent.grant(attachment, min(view.ttl_ms, AWAITED_MS_MAX), self._started_ms)
 
     def _ttl_elapsed_before_leadership_ms(self, view: SessionView) -> int:
         """Return how much of a session's TTL is known to have passed before this leadership."""

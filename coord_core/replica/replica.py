@@ -259,6 +259,7 @@ class Replica:
             ready=self._leader_state is not None,
             snapshot_index=self._snapshots.index,
             first_index=self._raft.first_index,
+            bootstrap_index=self._bootstrap_index,
             durable_commit=self._raft.durable_commit,
             refuses=self._admission.reason(self._membership.members) if self._admission.refuses_commands else "",
             heard_commit=self._raft.heard_commit,
@@ -291,6 +292,14 @@ class Replica:
     def durable_commit(self) -> LogIndex:
         """As in `status`, but cheap enough to read for every message."""
         return self._raft.durable_commit
+
+    def absent_holders(self) -> int | None:
+        """Return for how many holders a new leader keeps a connection free; None if this node does not lead."""
+        if self._leader_state is not None:
+            return self._leader_state.absent_holders
+        if self._raft.role is RaftRole.LEADER and not self.is_loading:
+            return self.machine.session_count()
+        return None
 
     def query_local(self, query: Query, now_ms: int) -> Answer:
         """Answer a query from the state of this node, which may be older than the leader's."""

@@ -52,7 +52,7 @@ from coord_core.server.fact_log import FactLog
 from coord_core.server.loop_stats import LoopStats
 from coord_core.server.storage_thread import StorageThread
 from coord_core.storage.api import Batch
-from coord_core.types import LogIndex, NodeId
+from coord_core.types import AttachmentId, LogIndex, NodeId, SessionId
 
 logger = logging.getLogger("coord.server")
 
@@ -236,6 +236,12 @@ class NodeLoop:
     def pending_usage(self) -> tuple[int, int]:
         """Return the number and the size of the messages of pending calls.  Zeros while the state is being loaded."""
         return (0, 0) if self._replica.is_loading else self._replica.machine.pending_usage()
+
+    def absent_holders(self) -> int | None:
+        return self._replica.absent_holders()
+
+    def holders(self, session: SessionId) -> Sequence[AttachmentId]:
+        return self._replica.machine.holders(session)
 
     # --- incoming events ----------------------------------------------------------------------------------------------------------
 

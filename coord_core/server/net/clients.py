@@ -5,6 +5,9 @@ happens if the client does not read its answers.  If these exceed their limit, t
 
 A node with the maximum number of clients accepts a few more: visitors, which may query, administer the cluster and end sessions,
 but have no session.  So operators can always see what uses up a full node, and free some capacity.
+
+A leader gives a connection its *place* at the first request that needs a session.  After a failover, it keeps a place for each
+process that holds something, and refuses other programs if only those places are left.
 """
 
 import asyncio
@@ -41,10 +44,12 @@ from coord_core.protocol.messages import (
     Submit,
 )
 from coord_core.protocol.results import Failed
+from coord_core.protocol.unions import Call
 from coord_core.protocol.upgrades.upgrade_errors import not_known
 from coord_core.server.auth.credentials import Credentials
 from coord_core.server.auth.token_watch import access_page
 from coord_core.server.net.connections import AcceptedConnection
+from coord_core.types import AttachmentId, SessionId
 from coord_core.wire import codec
 
 logger = logging.getLogger("coord.server")
@@ -55,6 +60,8 @@ NOTIFIED_AT_A_TIME = 500
 
 #: Maximum number of visitors: extra clients without a session that a full node still accepts.
 VISITORS_MAX = 32
+#: How many of these extra connections a full leader gives to holders.  The others stay free for operators.
+EXTRA_HOLDERS_MAX = 16
 
 #: Commands of a client that has no session, and opens none.
 _SESSIONLESS_COMMANDS = (CloseSession, CloseAttachment, AddAccess, RevokeAccess)
@@ -77,6 +84,12 @@ class Requests(Protocol):
 
     def connection_closed(self, connection: int) -> None: ...
 
+    def absent_holders(self) -> int | None:
+        """As in `Replica`."""
+
+    def holders(self, session: SessionId) -> Sequence[AttachmentId]:
+        """As in `Machine`."""
+
 
 class Clients:
     """All connected clients, by a number that is never reused."""
@@ -94,6 +107,8 @@ class Clients:
         #: Returns the recently expired sessions that a client may see.
         self.expired_sessions: Callable[[int, Rights], tuple[ExpiredSession, ...]] = lambda *_: ()
         self._clients: dict[int, ClientConnection] = {}
+        #: The numbers of the connections that have a place.
+        self.placed: set[int] = set()
         self._numbers = itertools.count(1)
         # The latest list of members, encoded, and the clients to which it was not sent yet.
         self._members_frame = b""
@@ -114,24 +129,53 @@ class Clients:
 
     def check_capacity(self, visitors: int = VISITORS_MAX) -> None:
         """Raise `Busy` if the maximum number of clients, plus `visitors`, are connected."""
+        if len(self._clients) >= self.limits.client_connections_max + visitors:
+            raise self._no_room()
+
+    def _no_room(self, absent_holders: int = 0) -> Busy:
         most = self.limits.client_connections_max
-        if len(self._clients) >= most + visitors:
-            raise Busy(
-                f"this node has {most} client connections, the maximum: close some, or raise limits.client_connections_max",
-                limit="client_connections_max",
-            )
+        problem = f"this node has {most} client connections, the maximum"
+        if absent_holders:
+            problem = f"this new leader keeps the rest of its {most} client connections for programs that hold something"
+        return Busy(f"{problem}: close some, or raise limits.client_connections_max", limit="client_connections_max")
+
+    def admit(self, client: ClientConnection, requests: Sequence[Request]) -> None:
+        """Give a place to a connection that has none, if its requests need one.  Raises `Busy` if there is no room."""
+        most, absent = self.limits.client_connections_max, self.requests.absent_holders()
+        senders = [sender for request in requests if (sender := _sender_of(request)) is not None]
+        if not senders:
+            # Programs that only read must not use up the connections that holders need to get in.
+            if absent and len(self._clients) + absent > most + VISITORS_MAX:
+                raise self._no_room(absent)
+            return
+        if absent is not None and any(self._is_holder(*sender) for sender in set(senders)):
+            if len(self.placed) >= most + EXTRA_HOLDERS_MAX:
+                raise self._no_room()
+            self.placed.add(client.number)
+            return
+        if client.is_visitor:
+            self.check_capacity(visitors=1)  # this connection was accepted over the limit, so do not count it
+        if absent is None:
+            return  # this node only redirects the client
+        if len(self.placed) + absent >= most:
+            raise self._no_room(absent)
+        self.placed.add(client.number)
+
+    def _is_holder(self, session: SessionId, attachment: AttachmentId) -> bool:
+        holders = self.requests.holders(session)
+        return attachment in holders if attachment else bool(holders)
 
     def connected(self) -> list[ClientConnection]:
         return list(self._clients.values())
 
     def add(self, connection: AcceptedConnection, rights: Rights, token_hash: str = "") -> ClientConnection:
-        kind = Visitor if self.is_full else ClientConnection
-        client = kind(self, next(self._numbers), connection, rights, token_hash)
+        client = ClientConnection(self, next(self._numbers), connection, rights, token_hash)
         self._clients[client.number] = client
         return client
 
     def remove(self, client: ClientConnection) -> None:
         if self._clients.pop(client.number, None) is not None:
+            self.placed.discard(client.number)
             self.requests.connection_closed(client.number)
             if client.counts_as_use:
                 self._credentials.record_use(client.token_hash)
@@ -201,6 +245,8 @@ class ClientConnection:
         self.token_hash = token_hash
         #: False for a client that lists the access tokens.  Otherwise, its own would always seem to be in use.
         self.counts_as_use = True
+        #: Whether the client connected while the node was full.
+        self.is_visitor = clients.is_full
         self._clients = clients
         self._transport = connection.transport
         self._in_flight_max = clients.limits.requests_in_flight_max
@@ -250,6 +296,8 @@ class ClientConnection:
                 problem = ProtocolError("a second Hello on one connection")
                 break
         if requests:
+            if self.number not in self._clients.placed:
+                self._clients.admit(self, requests)
             self._in_flight += len(requests)
             self._clients.requests.take(self.number, requests, self.rights)
         if asked:
@@ -344,30 +392,19 @@ class ClientConnection:
             self._transport.resume_reading()
 
 
-class Visitor(ClientConnection):
-    """A client that connected while the node was full.
-
-    It becomes a regular client when it needs a session, if there is capacity.
-    """
-
-    _has_place = False
-
-    def payloads(self, payloads: list[bytes]) -> None:
-        """Raises `Busy` if a request needs a session and the node is still full."""
-        if not self._has_place and any(map(_needs_session, payloads)):
-            self._clients.check_capacity(visitors=1)  # this connection was accepted over the limit, so do not count it
-            self._has_place = True
-        super().payloads(payloads)
-
-
-def _needs_session(payload: bytes) -> bool:
+def _sender_of(request: Request) -> tuple[SessionId, AttachmentId] | None:
+    """Return the session and attachment of a request; zeros if it opens one or names none; None if it needs no session."""
+    if type(request) is KeepAlive:
+        return request.session, request.attachment
+    if type(request) is not Submit:
+        return None
     try:
-        message = codec.decode_client(payload)
-        if type(message) is Submit:
-            return type(codec.decode_command(message.command)) not in _SESSIONLESS_COMMANDS
+        command = codec.decode_command(request.command)
     except CoordError:
-        return False  # `ClientConnection` reports the invalid request
-    return type(message) is KeepAlive or type(message) is Follow
+        return None  # the replica reports the invalid command
+    if type(command) is Call:
+        return command.session, command.attachment
+    return None if type(command) in _SESSIONLESS_COMMANDS else (SessionId(0), AttachmentId(0))
 
 
 #: Number of clients to check in one batch, because disconnecting thousands takes long.  The node's loop runs between batches.

@@ -31,7 +31,7 @@ from coord_core.server.progress import release
 from coord_core.server.standby.log_follower import LogFollower
 from coord_core.server.standby.standbys import OWNER_ID
 from coord_core.storage.shared import Ownership
-from coord_core.types import NodeId
+from coord_core.types import AttachmentId, NodeId, SessionId
 
 #: The role of a standby, in its status.
 ROLE = "standby"
@@ -104,6 +104,12 @@ class StandbyClients:
 
     def connection_closed(self, connection: int) -> None:
         """There is nothing to clean up."""
+
+    def absent_holders(self) -> None:
+        """Only the owner serves holders."""
+
+    def holders(self, session: SessionId) -> Sequence[AttachmentId]:
+        return ()
 
     def status(self, seq: int = 0) -> NodeStatus:
         ends = self._credentials.certificate_ends
