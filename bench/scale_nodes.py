@@ -43,7 +43,7 @@ class ScaleNode:
         return self._process.pid
 
     def start(self, membership: list[str]) -> None:
-        command = [*COORD, "server", "--name", self.name, "--listen", self.listen, "--http", self.http]
+        command = [*COORD, "server", "--quick-start", "--name", self.name, "--listen", self.listen, "--http", self.http]
         command += ["--data-dir", str(self.data), "--limits.client-connections-max", str(CONNECTIONS_MAX)]
         command += membership
         if self.secret is not None:

@@ -15,7 +15,7 @@ x-node: &node
     test: [CMD, python3, /opt/coord/healthcheck.py, /readyz]
     interval: 5s
     timeout: 8s
-    start_period: 60s
+    start_period: 90s
 
 services:
   n1:

@@ -143,9 +143,8 @@ class Deployment:
 
     def _start_node(self, name: str) -> None:
         nodes = ",".join(f"{node}={address}" for node, address in self._addresses.items())
-        self._supervisor.start(
-            name, *_COORD, "server", "--nodes", nodes, "--name", name, "--data-dir", name, "--secret-file", "secret"
-        )
+        flags = ["--nodes", nodes, "--name", name, "--data-dir", name, "--secret-file", "secret", *self._release.quick_start]
+        self._supervisor.start(name, *_COORD, "server", *flags)
 
     def _start_worker(self, name: str) -> None:
         self._supervisor.start_worker(name, app=_APP, concurrency=plan.PROCESSES_PER_WORKER)

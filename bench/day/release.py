@@ -21,6 +21,11 @@ class Release:
     python: Path
     version: str
 
+    @property
+    def quick_start(self) -> list[str]:
+        """The flag with which a new node starts at once, if this release needs one."""
+        return ["--quick-start"] if tuple(map(int, self.version.split(".")[:2])) > (0, 9) else []
+
 
 def clean_environment() -> dict[str, str]:
     """Return the environment without variables that could select other code, another cluster or another broker."""

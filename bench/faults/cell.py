@@ -51,6 +51,7 @@ class Cell:
         self.folder = parent_folder / self.name
         #: Another thread sets this to end the cell early.
         self.cancelled = threading.Event()
+        self._release = release
         self._supervisor = Supervisor(release, folder=self.folder)
         self._has_coord = column is not Column.PLAIN
         self._variant = {"fills_workers": broker.fault is Fault.IDLE, "outlasts_lease": broker.fault is Fault.OUTAGE}
@@ -116,9 +117,8 @@ class Cell:
         self._lot = client.parking(parking_path(Celery(plan.APP_NAME, set_as_current=False)))
 
     def _start_node(self) -> None:
-        self._supervisor.start(
-            "n1", "-m", "coord_core.cli.main", "server", f"--nodes=n1={self._address}", "--name=n1", "--data-dir=n1"
-        )
+        flags = [f"--nodes=n1={self._address}", "--name=n1", "--data-dir=n1", *self._release.quick_start]
+        self._supervisor.start("n1", "-m", "coord_core.cli.main", "server", *flags)
 
     def _start_worker(self, name: str) -> None:
         self._supervisor.start_worker(name, app=_APP, concurrency=plan.PROCESSES_PER_WORKER)

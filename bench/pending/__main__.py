@@ -23,15 +23,16 @@ _COUNTS = ("runs", "messages", "commits", "reads")
 _PARTS = ("calls", "keys")
 
 
-def _measure(python: Path, options: argparse.Namespace) -> dict[str, float]:
+def _measure(installed: release.Release, options: argparse.Namespace) -> dict[str, float]:
     """Run one round on a new node and a new Redis."""
+    python = installed.python
     environment = release.clean_environment() | {"C_FORCE_ROOT": "1", "PYTHONWARNINGS": "ignore"}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="coord-pending-")))
         broker = stack.enter_context(Redis(directory, ROOT))
         listen, http = (f"{_HOST}:{stack.enter_context(reserve(_HOST)).getsockname()[1]}" for _ in range(2))
         command = [str(python), "-m", "coord_core.cli.main", "server", "--name", "n1", "--init", "--data-dir", "node"]
-        command += ["--listen", listen, "--http", http]
+        command += ["--listen", listen, "--http", http, *installed.quick_start]
         log = stack.enter_context((directory / "node.log").open("wb"))
         with_this_process = partial(die_with_parent, os.getpid())
         node = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log, preexec_fn=with_this_process)
@@ -86,7 +87,7 @@ def main() -> None:
     options = parser.parse_args()
     with TemporaryDirectory(prefix="coord-releases-") as folder:
         releases = [release.install(target, folder=Path(folder, str(number))) for number, target in enumerate(options.targets)]
-        rounds = [[_measure(each.python, options) for each in releases] for _ in range(options.rounds)]
+        rounds = [[_measure(each, options) for each in releases] for _ in range(options.rounds)]
 
     _print_medians([each.version for each in releases], rounds)
 

@@ -252,7 +252,7 @@ class LocalCluster:
 
     def _server_flags(self, plan: NodePlan) -> list[str]:
         first = self.plans[0]
-        flags = ["--name", plan.name, "--listen", plan.listen, *self._audit_flags]
+        flags = ["--name", plan.name, "--listen", plan.listen, "--quick-start", *self._audit_flags]
         flags += ["--advertise", plan.advertise] if plan.advertise else []
         flags += ["--http", self.pages[plan.name]] if self.pages else []
         flags += ["--console", f"http://{self._console_address}"] if self._console_address else []

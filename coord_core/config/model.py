@@ -153,6 +153,9 @@ class ServerConfig:
     #: Whether this node, starting on an empty directory, replaces the member of the same name, which has lost its data.  Requires
     #: `join`.  The setting is ignored once the node is a member.
     replace: bool = option(parse_switch, False)
+    #: For development and tests: form a new cluster at once, with small fencing tokens.  If it replaces a cluster that has lost its
+    #: data, it then repeats that cluster's tokens, and grants locks that programs still hold.
+    quick_start: bool = option(parse_switch, False)
     #: During an upgrade: the newest state machine version that this node reports as supported.  The cluster stays at this version,
     #: so that the previous release can still be started again.  At least 6, or 0: report what the release supports.
     hold_version: int = option(parse_number, 0)

@@ -13,14 +13,15 @@ survive as they survive a change of the leader. docs/adr/0015-embedded.md has th
 - `directory`: the files in the directory, and which process runs the node.
 - `clock_file`: lets time pass while no process runs the node.
 - `node_host`: the thread of a process that runs the node, or waits until it can.
+- `users`: finds the processes that still use a deleted directory.  `node_log`: keeps a blocked log from stopping the node.
 - `host_process`: the same in a process of its own, for programs that gevent or eventlet has patched.
 
 This package connects `server` and `client`; `coord_core.client.runtime.address_resolver` imports it by name.
 """
 
-from coord_core.embedded.node_host import join, stop
+from coord_core.embedded.node_host import join, prepare_for_tests, stop
 from coord_core.text import escape_log
 
-__all__ = ["join", "stop"]
+__all__ = ["join", "prepare_for_tests", "stop"]
 
 escape_log("coord.embedded")

@@ -2,6 +2,7 @@
 
 The files can be read by their owner only: `node/` (the data, as of any node), `token` (the access token, created once), `serving`
 (locked by the process that runs the node, with its pid), `address` (where it listens), `clock` (see `clock_file`).
+`quick-start` marks the directory of a test, whose fencing tokens are small.
 
 The address is valid only while a process holds the lock. After a crash another program may listen there, and must not get the
 token.
@@ -12,6 +13,7 @@ import os
 import secrets
 from pathlib import Path
 
+from coord_core.embedded.users import Users
 from coord_core.errors import InvalidUrl
 from coord_core.storage.directory import DATABASE
 from coord_core.system.atomic_file import replacing
@@ -25,6 +27,7 @@ class EmbeddedDirectory:
     def __init__(self, path: str) -> None:
         """Create the directory if there is none. Raises `InvalidUrl` if it cannot be used."""
         self.path = Path(path)
+        self.users = Users(self.path)
         try:
             self._create_directory()
             self._check_usable()
@@ -42,6 +45,11 @@ class EmbeddedDirectory:
     def clock(self) -> Path:
         """The file with the node's time and leases."""
         return self.path / "clock"
+
+    @property
+    def quick_start(self) -> Path:
+        """The file that marks the directory of a test."""
+        return self.path / "quick-start"
 
     # --- the process that runs the node ------------------------------------------------------------------------------------------
 

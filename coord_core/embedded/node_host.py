@@ -12,17 +12,21 @@ import contextlib
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from coord_core.client.token import Token
 from coord_core.client.url import split_address
 from coord_core.config import RaftTimes, ServerConfig, StorageConfig
+from coord_core.embedded import node_log
 from coord_core.embedded.clock_file import ClockFile, Clocks
 from coord_core.embedded.directory import EmbeddedDirectory
 from coord_core.embedded.host_process import HostProcess
 from coord_core.errors import CoordError, Unavailable
+from coord_core.server.founding import UNKNOWN_LEASES_S, Founding
 from coord_core.server.server import Server
+from coord_core.storage.directory import has_database
 from coord_core.system import forks
 from coord_core.system.descriptors import open_files
 from coord_core.system.greenlets import RLock, patched_by
@@ -58,7 +62,7 @@ class NodeHost:
         self._on_ended: list[Callable[[], object]] = []
         # Guards the four attributes above, which the node's thread and the clients' threads share.
         self._state_lock = threading.Lock()
-        self._thread = threading.Thread(target=self._run, name="coord-embedded", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=node_log.NODE_THREAD, daemon=True)
 
     def start(self) -> None:
         self._thread.start()
@@ -86,6 +90,7 @@ class NodeHost:
     # --- on the thread -----------------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        node_log.divert()
         try:
             while not self._stopping.is_set():
                 lock = self.directory.try_to_serve()
@@ -100,6 +105,7 @@ class NodeHost:
             self.failure = Unavailable(f"the embedded node in {self.directory.path} cannot run: {error.strerror or error}")
             logger.error("%s", self.failure.message)
         finally:
+            node_log.drain()
             self._mark_ended()
 
     def _mark_ended(self) -> None:
@@ -115,18 +121,37 @@ class NodeHost:
 
     def _run_node_and_release_lock(self, lock: int) -> None:
         try:
+            if not has_database(self.directory.node):
+                self._wait_for_earlier_users()
+                if self._stopping.is_set():
+                    return
             clock = ClockFile(self.directory.clock, Clocks())
             with contextlib.closing(clock), asyncio.Runner(loop_factory=new_loop) as runner:
                 runner.run(self._run_node(clock))
         finally:
             os.close(lock)
 
+    def _wait_for_earlier_users(self) -> None:
+        """Before a new cluster is formed: wait until the users of a deleted one have closed their clients, or lost their leases."""
+        if not self.directory.users.exist():
+            return
+        logger.warning(
+            "the data in %s was deleted while programs use it: the new embedded node waits up to %g s for their locks to end",
+            self.directory.path,
+            UNKNOWN_LEASES_S,
+        )
+        end = time.monotonic() + UNKNOWN_LEASES_S
+        while self.directory.users.exist() and time.monotonic() < end:
+            if self._stopping.wait(POLL_INTERVAL_S):
+                return
+
     async def _run_node(self, clock: ClockFile) -> None:
         with self._state_lock:
             self._loop, self._stop_requested = asyncio.get_running_loop(), asyncio.Event()
             if self._stopping.is_set():
                 self._stop_requested.set()
-        self._server = server = Server(_server_config(self.directory), timekeeper=clock)
+        founding = Founding(wait_s=0.0, skips_old_tokens=not self.directory.quick_start.exists())
+        self._server = server = Server(_server_config(self.directory), founding=founding, timekeeper=clock)
         try:
             await server.start()
             await server.wait_formed()
@@ -208,6 +233,9 @@ class EmbeddedResolver:
             if loop.time() > end:
                 raise Unavailable(f"no process runs the embedded node in {self._node_host.directory.path} yet")
             await asyncio.sleep(_ADDRESS_POLL_INTERVAL_S)
+        with _hosts_lock:
+            if self._node_host.clients:
+                self._node_host.directory.users.enter()
         return split_address(found)
 
     async def addresses(self, known: Iterable[str]) -> list[str]:
@@ -248,8 +276,14 @@ def _remove_client(node_host: NodeHost | HostProcess) -> bool:
             return False
         for key in [key for key, each in _hosts.items() if each is node_host]:
             del _hosts[key]
+        node_host.directory.users.leave()
     node_host.stop()
     return True
+
+
+def prepare_for_tests(path: str) -> None:
+    """Let the node of a new directory give out small fencing tokens."""
+    EmbeddedDirectory(path).quick_start.touch(0o600)
 
 
 def stop(path: str) -> None:
@@ -269,6 +303,7 @@ def _reset_after_fork() -> None:
     _hosts_of_parent.extend(hosts)
     _hosts.clear()
     for node_host in hosts:
+        node_host.directory.users.leave()
         node_host.close_in_child()
 
 

@@ -39,8 +39,8 @@ class FencedColumn:
         with client.lock("/reports") as grant, engine.begin() as db:
             fenced.execute(db, update, grant)
 
-    The column should be a BigInteger, and may be nullable. An Integer works until tokens are
-    larger than 2**31 - 1, as they are after `coord recover`. Then nothing is written until you
+    The column should be a BigInteger, and may be nullable. An Integer is too small for the
+    tokens of a new cluster, except those of `coord dev`. Then nothing is written until you
     change the column in the database; on SQLite, it is large enough already.
 
     Supports PostgreSQL, SQLite, MariaDB and MySQL, at each isolation level. Guards updates only:

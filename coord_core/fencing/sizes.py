@@ -1,6 +1,6 @@
 """Checks how large a fencing token a database's column can store.
 
-Tokens are indexes of the log: small for years, and above 10**15 after `coord recover`. An INTEGER column works until then. When a
+Tokens are indexes of the log: above 10**15, except in tests and old clusters. An INTEGER column works only there. When a
 token does not fit, PostgreSQL refuses the write, but MariaDB and MySQL without strict mode store the greatest number that fits.
 Then all tokens look equal, and former holders can write. So a guard warns when it first uses such a column in a database, and
 refuses a token that does not fit before it writes anything.
@@ -78,8 +78,8 @@ class TokenColumn:
             )
         if greatest is None and size.greatest < TOKEN_MAX:
             logger.warning(
-                "the column %s has the type %s in this database, which holds tokens up to %s; tokens are larger after `coord "
-                "recover`, and then guarded writes fail; change it to BIGINT: %s",
+                "the column %s has the type %s in this database, which holds tokens up to %s; tokens are larger in a new "
+                "cluster and after `coord recover`, and then guarded writes fail; change it to BIGINT: %s",
                 self._column,
                 size.type,
                 size.greatest,

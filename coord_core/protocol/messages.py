@@ -265,6 +265,8 @@ class Redirect(_Message, frozen=True, tag=23):
 CHECK_IT = "Check its memory and its disk, and that all nodes run the same release"
 #: The `NodeStatus.lag` of a node that needs a leader before it can catch up.
 AWAITS_LEADER = "has not caught up since its start, and knows no leader"
+#: The start of the refusal by a node whose new cluster waits for the leases of an earlier one.
+FIRST_START = "a new cluster waits"
 
 
 class LostEntries(msgspec.Struct, frozen=True, array_like=True):

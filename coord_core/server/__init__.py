@@ -9,6 +9,7 @@ All decisions are in `replica`.  This package moves bytes and executes effects.
 - `storage_thread`: the only thread that writes to the storage.
 - `net/`: connections.  `auth/`: access tokens, certificates and the audit log.
 - `bootstrap/`: forms and joins a cluster.  `standby/`: nodes on a shared storage.  `recovery/`: for `coord recover`.
+- `founding`: the wait and the first index with which a new cluster protects the clients of an earlier one.
 - `monitoring/`: web page, probes and metrics, from `loop_stats`.  `samples`, `expired_sessions`: the console's history.
 - `progress`: what a node is doing, for people and for `systemd`.  `log_limiter`: rate-limits repeated log messages.
 - `gc_tuning`: prevents long pauses by the garbage collector.  `ports`: reserves ports of this machine.

@@ -83,7 +83,7 @@ class DiskNode:
         self.member_node: MemberNode | None = None
         self.storage = StorageThread(asyncio.get_running_loop())
         # Forms or joins a cluster, while this node is not a member yet.
-        self._new = NewNode(parts.config, parts.fail)
+        self._new = NewNode(parts.config, parts.fail, parts.founding)
         self._joining: asyncio.Task[None] | None = None
         self._reporting: asyncio.Task[None] | None = None
         # Set while the node restarts.
@@ -347,7 +347,7 @@ class DiskNode:
         handler = self._new.admission() if member_node is None else member_node.admission
         join_request = handler.admit(connection, caller)
         if member_node is None:
-            connection.send(Welcome(protocol_version, "", self._config.name, (), ""))
+            connection.send(Welcome(protocol_version, "", self._config.name, (), "", stopped_by=self._new.own_wait()))
         else:
             connection.send(member_node.welcome(protocol_version, to_member=False))
         handler.welcome_sent(join_request)
@@ -372,7 +372,7 @@ class DiskNode:
         member_node.halt()
         self.member_node = None
         # Until the restart is complete, this node only refuses connections.
-        self._new = NewNode(self._config, self._parts.fail)
+        self._new = NewNode(self._config, self._parts.fail, self._parts.founding)
         self._parts.registry.abort_all()
         self._restarting = asyncio.get_running_loop().create_task(self._restart(error, member_node), name="starting anew")
         self._restarting.add_done_callback(self._parts.stop_if_failed)

@@ -176,7 +176,7 @@ def _cluster_line(fact: _ClusterEvent, status: ReplicaStatus) -> _LogLine:
                 "Clients wait meanwhile"
             )
         case VersionRaised(index, version):
-            if index <= FIRST_ENTRIES:
+            if index <= status.bootstrap_index + FIRST_ENTRIES:
                 return logging.INFO, f"uses machine version {version}, the newest that all nodes know"
             return logging.INFO, f"was upgraded to machine version {version}: the earlier release cannot start on its data any more"
         case _:

@@ -18,6 +18,7 @@ from coord_core.protocol.messages import Hello, NodeStatus
 from coord_core.replica.access_view import AccessView
 from coord_core.server.auth.audit import Audit
 from coord_core.server.auth.credentials import Credentials
+from coord_core.server.founding import Founding
 from coord_core.server.loop import Timekeeper
 from coord_core.server.loop_stats import LoopStats
 from coord_core.server.member_node import MemberNode
@@ -41,6 +42,7 @@ class NodeParts:
     formed: asyncio.Event
     #: Stops the node because of an error.
     fail: Callable[[BaseException], None]
+    founding: Founding
     #: The clock of an embedded node; None for other nodes.
     timekeeper: Timekeeper | None = None
 

@@ -17,6 +17,7 @@ from coord_core.config import ServerConfig
 from coord_core.config.pem import ignore_invalid_server_names
 from coord_core.server import gc_tuning
 from coord_core.server.bootstrap.joining import JOINERS_MAX
+from coord_core.server.founding import QUICK, SAFE
 from coord_core.server.net.connections import OPEN_HANDSHAKES_MAX, REFUSED_MAX
 from coord_core.server.net.outgoing import CONNECT_TIMEOUT_S
 from coord_core.server.net.peers import BACKOFF_S_MAX
@@ -72,7 +73,7 @@ def serve(config: ServerConfig, companion: Callable[[Server], Companion] | None 
 async def _serve(config: ServerConfig, companion: Callable[[Server], Companion] | None) -> None:
     loop = asyncio.get_running_loop()
     asked_to_stop = asyncio.Event()
-    server = Server(config, listen_first_s=LISTEN_FIRST_S)
+    server = Server(config, listen_first_s=LISTEN_FIRST_S, founding=QUICK if config.quick_start else SAFE)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, asked_to_stop.set)
     terminals = _terminal_descriptors()

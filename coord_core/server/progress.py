@@ -56,6 +56,11 @@ def founder_progress(missing: Sequence[str]) -> Progress:
     return Progress(f"forms the cluster, waits for {', '.join(missing)}" if missing else "forms the cluster", bool(missing))
 
 
+def founding_progress(notice: str) -> Progress:
+    """Return the progress of a node whose new cluster waits for the leases of an earlier one."""
+    return Progress(f"is not ready yet: {notice}", advances=True)
+
+
 def joiner_progress(answers: Mapping[str, str | None]) -> Progress:
     """Return the progress of a node that asks to join.  `answers`: as in `joining.ClusterSearch`."""
     waits = all(answer in (SILENT, BLANK) for answer in answers.values())

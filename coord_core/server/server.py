@@ -25,6 +25,7 @@ from coord_core.server.auth.credential_reloader import CredentialReloader
 from coord_core.server.auth.credentials import Credentials
 from coord_core.server.auth.token_watch import TokenWatch
 from coord_core.server.disk_node import DiskNode
+from coord_core.server.founding import QUICK, Founding
 from coord_core.server.lifecycle import Lifecycle, NodeParts
 from coord_core.server.loop import Timekeeper
 from coord_core.server.loop_stats import LoopStats
@@ -65,6 +66,7 @@ class Server:
         open_storage: Callable[[Path], Storage] | None = None,
         open_engine: Callable[[str, PasswordFile | None], SharedStorage] | None = None,
         listen_first_s: float = 0.0,
+        founding: Founding = QUICK,
         timekeeper: Timekeeper | None = None,
     ) -> None:
         """`open_storage`: None opens SQLite, with the free space that the configuration asks for.
@@ -74,10 +76,13 @@ class Server:
         `listen_first_s`: how long a node listens before it forms a cluster of its own.  If a member of an existing cluster
         connects to it in this time, the node was a member before, and forms no cluster.
 
+        `founding`: what the node does for the clients of an earlier cluster, if it forms a new one.
+
         `timekeeper`: only for a node with a disk that no other node joins.
         """
         self.config = config
         self._listen_first_s = listen_first_s
+        self._founding = founding
         self._timekeeper = timekeeper
         self.limits = config.limits
         self._open_storage = open_storage
@@ -149,6 +154,7 @@ class Server:
             self._stats,
             self._formed,
             self.fail,
+            self._founding,
             self._timekeeper,
         )
         if self.config.has_engine:

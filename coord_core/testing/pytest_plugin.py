@@ -68,14 +68,16 @@ class CoordNode:
 def _run_node() -> Iterator[CoordNode]:
     # Avoid pytest's own temporary directory, which is kept for three runs.
     directory = tempfile.mkdtemp(prefix="coord-test-")
+    # `coord_core.embedded` is imported dynamically, as `coord_core.client` does too.
+    embedded = import_module("coord_core.embedded")
+    embedded.prepare_for_tests(directory)
     node = CoordNode(f"coord+embedded://{encode(directory)}?ttl={TTL}")
     try:
         yield node
     finally:
         node.close()
-        # Stop the node even if the program under test still has clients.  `coord_core.embedded` is imported dynamically, as
-        # `coord_core.client` does too.
-        import_module("coord_core.embedded").stop(directory)
+        # Stop the node even if the program under test still has clients.
+        embedded.stop(directory)
         shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -149,7 +149,7 @@ class RealCluster:
         self.kill(number)
         node = self._nodes[number]
         place = ["--engine", self._engine] if self._engine else ["--data-dir", str(self._directory / node.name)]
-        flags = ["--name", node.name, *place, *self._proxies.listening(node.name)]
+        flags = ["--name", node.name, "--quick-start", *place, *self._proxies.listening(node.name)]
         environment = {key: value for key, value in module_environment().items() if not key.startswith("COORD_")}
         with (self._directory / f"{node.name}.log").open("ab") as log:
             files = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}

@@ -83,7 +83,16 @@ class ThreeProcesses:
         self.admin_url, self._nodes = made["COORD_ADMIN_URL"], []
         assert self.admin_url.startswith("coords://")
         for number, address in enumerate(addresses):
-            words = ["-q", "server", "--nodes", ",".join(addresses), "--listen", address, f"--data-dir={directory}/n{number}"]
+            words = [
+                "-q",
+                "server",
+                "--quick-start",
+                "--nodes",
+                ",".join(addresses),
+                "--listen",
+                address,
+                f"--data-dir={directory}/n{number}",
+            ]
             node = stack.enter_context(subprocess.Popen([*COORD, *words], env={**os.environ, "COORD_SECRET": made["COORD_SECRET"]}))
             stack.callback(node.kill)
             self._nodes.append(node)

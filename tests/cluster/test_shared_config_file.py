@@ -29,7 +29,16 @@ def test_same_config_file_works_for_first_start_restart_and_disk_replacement(tmp
         file = write_file(nodes)
 
         def start(name: str) -> subprocess.Popen[bytes]:
-            command = ["env", f"COORD_NAME={name}", *COORD, "server", "--config", str(file), *nodes.network.listening(name)]
+            command = [
+                "env",
+                f"COORD_NAME={name}",
+                *COORD,
+                "server",
+                "--quick-start",
+                "--config",
+                str(file),
+                *nodes.network.listening(name),
+            ]
             return nodes.run_client(name, command, stderr=(nodes.directory / f"{name}.log").open("ab"))
 
         processes = {name: start(name) for name in reversed(nodes.names)}

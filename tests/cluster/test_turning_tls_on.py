@@ -27,7 +27,7 @@ def test_cluster_keeps_its_data_and_accepts_only_the_new_url(tmp_path):
         secret.touch(0o600)
         secret.write_text(variables["COORD_SECRET"])
         for name in nodes.names:
-            nodes.commands[name] = [*COORD, "server", "--secret-file", str(secret)]
+            nodes.commands[name] = [*COORD, "server", "--quick-start", "--secret-file", str(secret)]
             nodes.start(name)
 
         url = variables["COORD_URL"]

@@ -298,7 +298,7 @@ class Pods:
         return ready
 
     def _environment(self, name: str, host: str) -> dict[str, str]:
-        found = {"PATH": _PATH, "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
+        found = {"PATH": _PATH, "PYTHONPATH": os.environ.get("PYTHONPATH", ""), "COORD_QUICK_START": "true"}
         fields = {"metadata.name": name, "status.podIP": self._ip(host)}
         for each in self._set["template"]["spec"]["containers"][0]["env"]:
             value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]

@@ -55,7 +55,7 @@ def start() -> int:
         channel.bind(f"\0{_SOCKET}")
         channel.settimeout(0.1)
         node = subprocess.Popen(
-            ["sudo", "-u", user, *unit("ExecStart").split()],
+            ["sudo", "-u", user, *unit("ExecStart").split(), "--quick-start"],
             env={"PATH": os.environ["PATH"], "NOTIFY_SOCKET": f"@{_SOCKET}"} | dict([unit("Environment").split("=")]),
             stdin=subprocess.DEVNULL,
             stdout=journal,

@@ -469,7 +469,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         token = coord("--url", made["url"], "url", "--token-only").stdout.strip()
         server, _, query = made["url"].partition("?")
         url = f"{server.rstrip('/')}{NAMESPACE}?{'&'.join(filter(None, (query, 'ttl=5m&timeout=1m')))}"
-        command = tied_to_parent([*COORD, "server", "--nodes", address, "--data-dir", str(directory / "data")])
+        command = tied_to_parent([*COORD, "server", "--quick-start", "--nodes", address, "--data-dir", str(directory / "data")])
         with subprocess.Popen(command, env=os.environ | {"COORD_SECRET": made["secret"]}) as node:
             try:
                 yield Cluster(url, made["secret"], token, str(directory / "ca.pem"), str(Authority(directory / "other").file))

@@ -100,7 +100,11 @@ def test_nodes_with_certificates_from_openssl_form_a_cluster_with_access_control
                 'token_file = "token"\naccess_file = "tokens.toml"\n'
                 f'[tls]\ncert = "{name}.pem"\nkey = "{name}.key"\nca = "ca.pem"\n'
             )
-            stack.callback(stack.enter_context(subprocess.Popen([*COORD, "server", "--config", f"{name}.toml"], cwd=tmp_path)).kill)
+            stack.callback(
+                stack.enter_context(
+                    subprocess.Popen([*COORD, "server", "--quick-start", "--config", f"{name}.toml"], cwd=tmp_path)
+                ).kill
+            )
         url = f"coords://{','.join(addresses)}?ca={tmp_path}/ca.pem&token_file={tmp_path}/shop.token&ttl=5m"
         with coord_core.connect(url) as client:
             assert client.lock("/jobs/nightly").acquire(timeout=TIMEOUT_S)

@@ -109,7 +109,7 @@ def copier(request: pytest.FixtureRequest) -> Iterator[Copier]:
 async def test_node_on_a_copy_never_uses_the_original(copier: Copier, monkeypatch: pytest.MonkeyPatch) -> None:
     hurry(monkeypatch)
     monkeypatch.setattr(sql_storage, "REPLAY_GRACE_S", 0.0)
-    monkeypatch.setattr(engine_node, "UNLIMITED_WAIT_S_MIN", 0.0)
+    monkeypatch.setattr(engine_node, "UNKNOWN_LEASES_S", 0.0)
     called, connect = list[str](), owner_watch.connect_to_node
     monkeypatch.setattr(owner_watch, "connect_to_node", lambda to, *rest, **more: called.append(to) or connect(to, *rest, **more))
     url, make_copy = copier

@@ -27,7 +27,7 @@ def test_clients_continue_after_the_active_node_was_killed_or_stopped(nodes: Nod
     """Their sessions and locks stay.  In both cases the takeover does not wait for the heartbeat timeout."""
     # With the usual timeout, a standby would take over from an active node that has only stalled.
     long_timeout = "from coord_core.server.standby import takeover; takeover.SILENCE_S_MAX = 3600"
-    command = [sys.executable, "-c", f"{long_timeout}; from coord_core.cli.main import main; main()", "server"]
+    command = [sys.executable, "-c", f"{long_timeout}; from coord_core.cli.main import main; main()", "server", "--quick-start"]
     nodes.commands = dict.fromkeys(nodes.names, command)
     start(nodes)
     with coord_core.connect(nodes.url(ttl="5m")) as client:

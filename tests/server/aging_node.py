@@ -42,4 +42,4 @@ if __name__ == "__main__":
     gc_tuning.reduce_collections = age_at_once
     peers.BACKOFF_S_MAX = peers.BACKOFF_S_MIN
     signal.signal(signal.SIGUSR1, report)
-    sys.exit(run(["server", *sys.argv[1:]]))
+    sys.exit(run(["server", "--quick-start", *sys.argv[1:]]))

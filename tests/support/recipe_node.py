@@ -26,7 +26,17 @@ def production_node(directory: Path, environment: dict[str, str] | None = None) 
     (secrets / "token").write_text(Derived(secret).program_token)
     with reserve("127.0.0.1") as port:
         address = f"127.0.0.1:{port.getsockname()[1]}"
-        words = [*COORD, "-q", "server", "--nodes", address, "--data-dir", str(directory / "n1"), f"--secret-file={secrets}/secret"]
+        words = [
+            *COORD,
+            "-q",
+            "server",
+            "--quick-start",
+            "--nodes",
+            address,
+            "--data-dir",
+            str(directory / "n1"),
+            f"--secret-file={secrets}/secret",
+        ]
         with subprocess.Popen(words, env=environment) as node:
             try:
                 url = CRON_URL.replace("h1,h2,h3", address).replace("KEY", Derived(secret).trust).replace("/etc/app", str(secrets))

@@ -30,6 +30,7 @@ from coord_core.protocol.messages import (
 )
 from coord_core.protocol.results import SessionOpened
 from coord_core.protocol.unions import Call, Command, Operation, Result
+from coord_core.server.founding import QUICK, Founding
 from coord_core.server.ports import reserve
 from coord_core.server.server import Server
 from coord_core.storage.api import Batch, Bootstrap
@@ -183,10 +184,13 @@ class Nodes:
             return replace(kind(name=name, engine=self._engine, listen=address), **fields)
         return replace(kind(name=name, data_dir=self._root / name, listen=address), **fields)
 
-    async def start(self, name: str, *, open_storage: Callable[[Path], Any] | None = SqliteStorage, **fields: Any) -> Server:
+    async def start(
+        self, name: str, *, open_storage: Callable[[Path], Any] | None = SqliteStorage, founding: Founding = QUICK, **fields: Any
+    ) -> Server:
         if name not in self._addresses and "listen" not in fields:
             self._addresses[name] = self._free_address()
-        server = await Server(self.config(name, **fields), open_storage=open_storage, open_engine=self._open_engine).start()
+        config = self.config(name, **fields)
+        server = await Server(config, open_storage=open_storage, open_engine=self._open_engine, founding=founding).start()
         self.running[name] = server
         self._addresses[name] = server.client_address
         return server

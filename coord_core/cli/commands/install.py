@@ -41,8 +41,11 @@ UNIT_FILE: Final = Path("/etc/systemd/system/coord.service")
 _SECRET_FILES: Final = ("secret", "engine")
 #: Interval between two reads of the log of a starting node.
 _POLL_INTERVAL_S: Final = 2.0
-#: How long a node may take to start on a database.  systemd itself waits for as long as the database cannot be reached.
-_DATABASE_S_MAX: Final = 60.0
+#: How long a node may take to start on a database, with the wait of a new cluster.  systemd itself waits for as long as the
+#: database cannot be reached.
+_DATABASE_S_MAX: Final = 90.0
+#: How long the command waits for a new cluster that waits for the leases of an earlier one.
+_FIRST_START_S_MAX: Final = 60.0
 #: How long to wait for a leader after the start, before saying that the node waits for others.
 _SETTLE_S: Final = 3.0
 #: How long to wait for a secret on stdin if none is needed.  `ssh` keeps stdin open, and writes nothing.
@@ -316,15 +319,19 @@ def _restart_service(settings: Settings, config: ServerConfig) -> None:
 
 def _check_node(settings: Settings, config: ServerConfig) -> str:
     """Ask the started node and the others.  Raise an error if it cannot work; return why it may not serve programs yet."""
+    from coord_core.cli.commands.status import first_start_notice
     from coord_core.cli.own_node import url_from_files, with_secret
     from coord_core.cli.target import ask_addresses
     from coord_core.config.derived import Derived
 
     url = with_secret(url_from_files(config), Derived(config.secrets()[0])) if config.has_secret else url_from_files(config)
     url = replace(url, addresses=tuple(dict.fromkeys((config.advertise or config.listen, *url.addresses))))
-    deadline = time.monotonic() + _SETTLE_S
+    began = time.monotonic()
+    deadline = began + _SETTLE_S
     while True:
         own, *others = ask_addresses(settings, url).nodes
+        if first_start_notice([own, *others]):
+            deadline = min(time.monotonic() + _SETTLE_S, began + _FIRST_START_S_MAX)
         if (own.status is not None and own.status.leader) or time.monotonic() >= deadline:
             break
         time.sleep(_SETTLE_S / 10)

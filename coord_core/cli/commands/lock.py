@@ -333,7 +333,7 @@ async def _find_leader(options: LockOptions, client: AsyncClient) -> None:
 
 async def _diagnose_cluster(options: LockOptions, client: AsyncClient) -> str:
     """Return why nobody can get a lock, or why the leader opens no session."""
-    from coord_core.cli.commands.status import unreachable_nodes
+    from coord_core.cli.commands.status import first_start_notice, unreachable_nodes
     from coord_core.cli.target import default_hint
     from coord_core.health.verdict import judge
 
@@ -345,7 +345,7 @@ async def _diagnose_cluster(options: LockOptions, client: AsyncClient) -> str:
             return ""
         silent = unreachable_nodes(report.nodes)
         if not report.answered:
-            return f"no node answers: {silent}{default_hint(options.settings)}"
+            return first_start_notice(report.nodes) or f"no node answers: {silent}{default_hint(options.settings)}"
         if stopped_by := judge(report).stopped_by:
             return f"{stopped_by}.  No answer from {silent}" if silent else stopped_by
         leader = report.leader

@@ -36,6 +36,7 @@ KEYS: Mapping[str, str] = {
     "founders": "Names of the first nodes, with commas.  Needs --init, or --join with the addresses of all.  [default: this node]",
     "join": "host:port of nodes of the cluster to join, with commas.  For a new cluster: of the node with --init, or of all.",
     "replace": "Replace the node with this name, whose data is lost.  Needs --join and an empty directory.",
+    "quick_start": "For tests: a new cluster does not wait 30 s, and has small fencing tokens.  Unsafe if data is lost.",
     "replace_credentials": "On a database whose cluster has another secret: use this node's.  The refusal names the number.",
     "hold_version": "During an upgrade: keep the cluster at this machine version (6 or more), so that you can go back.",
     "token_file": "File with the cluster's access token.  [env: COORD_TOKEN_FILE]",
@@ -65,7 +66,7 @@ KEYS: Mapping[str, str] = {
     "storage.low_bytes": "Free disk space that the node needs to accept new commands, in bytes.  [default: 67108864]",
     "storage.quota_bytes": "Maximum size of the data directory, in bytes.  [default: 0, no limit]",
 }
-SWITCHES = frozenset({"init", "insecure", "replace"})
+SWITCHES = frozenset({"init", "insecure", "quick_start", "replace"})
 #: These settings are not available as flags, because every user of the machine could read them.
 SECRETS = frozenset({"token", "secret"})
 
@@ -111,7 +112,8 @@ Examples:
 def server(settings: Settings, /, config_file: Path | None, **flags: object) -> None:
     """Run one node of a cluster, until SIGTERM or SIGINT.  SIGHUP makes it read its secret, tokens and certificates again.
 
-    To form a cluster, give all nodes the same COORD_SECRET (`coord init` makes one) and the same --nodes.
+    To form a cluster, give all nodes the same COORD_SECRET (`coord init` makes one) and the same --nodes.  A new cluster is
+    ready after 30 s, when programs can no longer hold locks of an earlier one that has lost its data.
 
     Without --nodes, start one node with --init and --founders, and all others with --join and the address of the first one.
     Or start all nodes with the same --founders, and --join with all addresses: then they can share one configuration file.

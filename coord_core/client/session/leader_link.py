@@ -33,7 +33,7 @@ from coord_core.client.session.settings import SessionConfig
 from coord_core.client.token import Token
 from coord_core.client.url import shown_address
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import CLIENT, Hello, Refused, Welcome, make_hello
+from coord_core.protocol.messages import CLIENT, FIRST_START, Hello, Refused, Welcome, make_hello
 from coord_core.protocol.unions import Command, Query
 from coord_core.protocol.upgrades.optional_fields import without_optional_fields
 from coord_core.protocol.upgrades.versions import FIRST, TABLE
@@ -386,6 +386,8 @@ class LeaderLink:
     def refused(self, refused: Refused, now_ms: int) -> bool:
         """Store that the node refused the connection; return whether all nodes that answer refuse it for good."""
         self._failed_handshakes = self.route.silences = 0
+        if refused.message.startswith(FIRST_START):
+            self._was_accepted = False  # this is no outage, and it ends soon: do not back off further
         is_foreign = refused.code == "WrongCluster" and bool(self.cluster_id)
         what = "belongs to another cluster" if is_foreign else refused.code
         self.record_failure(f"{what}: {refused.message}", now_ms, is_silent=False)

@@ -124,14 +124,14 @@ class Founders:
         """Whether this node is the only founder."""
         return self._founders == (self._own.name,)
 
-    def bootstrap(self, cluster_id: str) -> Bootstrap:
-        """Return the bootstrap of the forming node.  All founders must be connected."""
+    def bootstrap(self, cluster_id: str, first_index: int = 0) -> Bootstrap:
+        """Return the bootstrap of the forming node.  All founders must be connected.  `first_index`: as in `Founding`."""
         identities = {name: caller for name, (caller, _) in self._callers.items()} | {self._own.name: self._own}
         members = tuple(identities[name].as_member(NodeId(number)) for number, name in enumerate(self._founders, start=1))
         voters = tuple(member.node_id for member in members)
-        # The snapshot's index is the highest id of an initial member.  A node that joins later gets the index of the log entry that
-        # adds it as its id, so the ids cannot collide.
-        snapshot = SnapshotMetadata(LogIndex(len(voters)), Term(1), Configuration(voters))
+        # The snapshot's index is at least the highest id of an initial member.  A node that joins later gets the index of the log
+        # entry that adds it as its id, so the ids cannot collide.
+        snapshot = SnapshotMetadata(LogIndex(max(len(voters), first_index)), Term(1), Configuration(voters))
         return Bootstrap(_identity_in_cluster(cluster_id, members, self._own), members, snapshot)
 
 

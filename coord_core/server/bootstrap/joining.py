@@ -126,6 +126,9 @@ class ClusterSearch:
         #: By address: the cluster id of the node there, `SILENT` (no response) or `BLANK` (it is in no cluster yet).  None before
         #: this is known, and if that node refuses this one.
         self.answers: dict[str, str | None] = {}
+        #: Why the node that forms the cluster waits although it has all founders, in its own words; empty if it does not.
+        self.founding_wait = ""
+        self._forming_address = ""
         # The task that sends join requests, by address.
         self._tasks: dict[str, asyncio.Task[Bootstrap]] = {}
         # Addresses that are not configured, but were learned from members of a cluster that connected to this node.
@@ -150,8 +153,12 @@ class ClusterSearch:
             self._callers.add(caller)
             self.add([caller])
 
-    def _record_response(self, address: str, answer: str | None) -> None:
+    def _record_response(self, address: str, answer: str | None, founding_wait: str = "") -> None:
         self.answers[address] = answer
+        if founding_wait and not self.founding_wait:
+            logger.warning("node %s is not ready yet: %s", self._settings.own.name, founding_wait)
+        if founding_wait or address == self._forming_address:
+            self._forming_address, self.founding_wait = address, founding_wait
         self._on_answer()
 
     @property
@@ -204,7 +211,7 @@ class ClusterSearch:
                     raise
                 # Do not log these failures while this node bootstraps a cluster: it logs elsewhere which nodes it waits for.
                 is_normal = self._is_forming and self.answers.get(address) in (SILENT, BLANK)
-                if not is_normal and log_limiter.should_log(error.message):
+                if not is_normal and not self.founding_wait and log_limiter.should_log(error.message):
                     self._log_join_failure(address, error, is_new=self._clock() - began < REPEAT_S)
             is_new = self._clock() - began < REPEAT_S
             await asyncio.sleep(random.uniform(0.02, PAUSE_S_MAX if is_new else LATER_PAUSE_S_MAX))
@@ -254,7 +261,10 @@ class ClusterSearch:
             del self.answers[address]
             self._on_answer()
             return await asyncio.shield(self._answer)
-        self._record_response(address, welcome.cluster_id or BLANK)
+        if welcome.cluster_id:
+            self._record_response(address, welcome.cluster_id)
+        else:
+            self._record_response(address, BLANK, welcome.stopped_by)
         self._add_member_addresses(welcome)
 
         def lost(error: Exception | None) -> None:

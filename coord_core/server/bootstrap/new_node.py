@@ -8,7 +8,9 @@ there is a cluster, a founder without data joins it like any other node: as a ne
 
 import asyncio
 import logging
+import math
 import secrets
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -17,9 +19,10 @@ from coord_core.errors import CoordError, InvalidConfig, Unavailable, WrongClust
 from coord_core.protocol.messages import CLIENT, Hello, PeerIdentity
 from coord_core.server.bootstrap.bootstrapping import EarlyAdmission, Founders, forget_incarnation, not_formed_yet
 from coord_core.server.bootstrap.joining import REPEAT_S, ClusterSearch, JoinRequest
+from coord_core.server.founding import Founding
 from coord_core.server.net.listeners import Listeners
 from coord_core.server.net.peers import ConnectionSettings
-from coord_core.server.progress import Progress, founder_progress, joiner_progress
+from coord_core.server.progress import Progress, founder_progress, founding_progress, joiner_progress
 from coord_core.server.storage_thread import StorageThread
 from coord_core.storage.api import Bootstrap, Restored
 
@@ -38,10 +41,14 @@ REPLACE_IS_ENOUGH = "This node's settings have founders and join, so it needs on
 class NewNode:
     """Forms or joins a cluster after `prepare`.  Until then it only refuses connections."""
 
-    def __init__(self, config: ServerConfig, fail: Callable[[BaseException], None]) -> None:
+    def __init__(self, config: ServerConfig, fail: Callable[[BaseException], None], founding: Founding) -> None:
         """`fail` stops the node because of an error."""
         self._config = config
         self._fail = fail
+        self._founding = founding
+        self._began = time.monotonic()
+        # When the wait for the leases of an earlier cluster ends; None before it has started.
+        self._forms_at: float | None = None
         self._admission = EarlyAdmission(None)
         # The search for an existing cluster; None before this node forms or joins one.
         self._search: ClusterSearch | None = None
@@ -116,15 +123,30 @@ class NewNode:
             await asyncio.wait([found, formed])
 
     async def _form_cluster(self, founders: Founders, search: ClusterSearch, listen_s: float) -> Bootstrap:
-        """Wait until all founders have connected, and all other nodes have answered that they have no cluster.  Then form one."""
+        """Form a cluster, when no other one exists and the leases of an earlier one have ended."""
         if founders.are_one and not self._config.init and listen_s:
             logger.info("node %s listens for %g s before it forms a new cluster", self._config.name, listen_s)
             await asyncio.sleep(listen_s)
+        await self._wait_for_others(founders, search)
+        if self._founding.wait_s:
+            # An earlier cluster may have worked until its other nodes lost their data, too.
+            since = self._began if founders.are_one and search.is_idle else time.monotonic()
+            self._forms_at = since + self._founding.wait_s
+            logger.warning("node %s is not ready yet: %s.  %s", self._config.name, self._founding.notice, self._advice())
+            await asyncio.sleep(self._forms_at - time.monotonic())
+            await self._wait_for_others(founders, search)
+        return founders.bootstrap(secrets.token_hex(16), self._founding.first_index(time.time()))
+
+    def _advice(self) -> str:
+        return f"If this node had data, stop it now and check {self._config.data_dir}.  For tests, --quick-start skips the wait"
+
+    async def _wait_for_others(self, founders: Founders, search: ClusterSearch) -> None:
+        """Wait until all founders have connected, and all other nodes have answered that they have no cluster."""
         logged = ""
         while True:
             obstacle, advice = _reason_not_to_form(founders, search)
             if not obstacle:
-                return founders.bootstrap(secrets.token_hex(16))
+                return
             if obstacle != logged and None not in search.answers.values():  # log only after all addresses were tried
                 logger.info("%s", obstacle)
                 logged = obstacle
@@ -141,11 +163,35 @@ class NewNode:
         founders = self._admission.founders
         return [] if founders is None else founders.missing()
 
+    def own_wait(self) -> str:
+        """Return the notice of the wait if this node forms the cluster, and only that wait is left; otherwise an empty text."""
+        search, founders = self._search, self._admission.founders
+        if search is None or founders is None or not self._founding.wait_s:
+            return ""
+        # The other founders connect again every few seconds, so one of them may be missing for a moment.
+        is_waiting = self._forms_at is not None and time.monotonic() < self._forms_at
+        obstacle, _ = _reason_not_to_form(founders, search)
+        return self._founding.notice if is_waiting or not obstacle else ""
+
+    def _wait_notice(self) -> str:
+        """Return the notice of the wait, of this node or of the one that forms the cluster; empty if neither waits."""
+        search, founders = self._search, self._admission.founders
+        if search is None or search.clusters():
+            return ""
+        if founders is None:
+            return search.founding_wait
+        if self._forms_at is None:
+            return self.own_wait() if search.is_idle else ""
+        left_s = self._forms_at - time.monotonic()
+        return f"{self._founding.notice}; {math.ceil(left_s)} s are left" if left_s > 0 else ""
+
     def progress(self) -> Progress | None:
         """Return what this node is doing; None before it forms or joins a cluster."""
         search, founders = self._search, self._admission.founders
         if search is None:
             return None
+        if notice := self._wait_notice():
+            return founding_progress(notice)
         # A founder waits for the others only once it knows that none of them has a cluster, or refuses it.
         if founders is None or search.clusters() or None in search.answers.values():
             return joiner_progress(search.answers) if search.answers else None
@@ -184,7 +230,7 @@ class NewNode:
                 search.add_caller(caller.peer_address)
         if self._recognised is not None:
             return not_formed_yet()
-        return Unavailable("this node is not a member of a cluster yet")
+        return Unavailable(self._wait_notice() or "this node is not a member of a cluster yet")
 
     def _lost_disk_error(self, caller: PeerIdentity, cluster_id: str) -> WrongCluster:
         return WrongCluster(

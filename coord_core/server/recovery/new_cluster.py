@@ -9,9 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from coord_core.errors import InvalidRequest
 from coord_core.machine import Machine
-from coord_core.machine.base.bounds import NUMBER_MAX
 from coord_core.protocol.members import Member
 from coord_core.protocol.topics import TopicRecord
 from coord_core.raft.constants import NO_NODE
@@ -20,6 +18,7 @@ from coord_core.raft.messages import Configuration, Entry, EntryKind, HardState,
 from coord_core.replica import SnapshotConfig, decode_entry
 from coord_core.replica.membership import members_of
 from coord_core.replica.snapshots.snapshot_capture import SnapshotCapture
+from coord_core.server.founding import unused_index
 from coord_core.storage.api import Batch, Bootstrap, Identity, Restored, Storage
 from coord_core.storage.records import Stored
 from coord_core.storage.snapshots import Publish, Staging
@@ -32,16 +31,6 @@ _ROWS_PER_STEP = 10_000
 #: Bytes of records that are copied in one step.
 _RECORD_BYTES = 4 * 1024 * 1024
 _FIRST_NODE_ID = NodeId(1)
-
-#: The first index of the new log is this number times the seconds since 1970.  Continuing at the old log's end would not be safe:
-#: the lost nodes, or a cluster that was recovered earlier from the same backup, may have used greater indexes.  No cluster writes a
-#: million entries per second, so all indexes that were used until now are smaller than the time-based one.  Indexes stay below
-#: 2**53 until the year 2242.
-INDEXES_PER_SECOND = 2**20
-#: If the old log ends after that time-based index, the new log starts this many entries after the old one's end.
-GAP = 2**40
-#: 2026-01-01: an earlier time means that the clock was never set.
-_CLOCK_MIN_S = 1_767_225_600
 
 
 class RecordSource(Protocol):
@@ -110,12 +99,7 @@ def first_snapshot_metadata(end: SnapshotMetadata, now: float) -> SnapshotMetada
 
     Its index is greater than all indexes of the old log.
     """
-    index = int(now * INDEXES_PER_SECOND)
-    if index <= end.index:
-        index = end.index + GAP
-    if now < _CLOCK_MIN_S or index + GAP > NUMBER_MAX:
-        raise InvalidRequest("this machine's clock is wrong: set it first, because the new fencing tokens depend on it")
-    return SnapshotMetadata(LogIndex(index), end.term, Configuration((_FIRST_NODE_ID,)))
+    return SnapshotMetadata(unused_index(now, end.index), end.term, Configuration((_FIRST_NODE_ID,)))
 
 
 def bootstrap_after(restored: Restored, metadata: SnapshotMetadata, *, name: str = "", cluster_id: str = "") -> Bootstrap:

@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from coord_core.access import Rights
 from coord_core.errors import CoordError, Fenced, InvalidConfig, InvalidRequest, LostTail, Unavailable
@@ -27,6 +28,7 @@ from coord_core.protocol.commands import ASYNCHRONOUS_LEASE_MS_MAX
 from coord_core.protocol.messages import CLIENT, STANDBY, DatabaseProblem, Hello, NodeStatus, PeerIdentity
 from coord_core.replica import WarmStart
 from coord_core.replica.access_view import NO_STATE, AccessView
+from coord_core.server.founding import UNKNOWN_LEASES_S
 from coord_core.server.lifecycle import NodeParts
 from coord_core.server.log_limiter import LogLimiter
 from coord_core.server.member_node import MemberNode
@@ -34,7 +36,7 @@ from coord_core.server.net.connections import AcceptedConnection, ConnectionHand
 from coord_core.server.progress import STARTING, Progress
 from coord_core.server.recovery.recovery_places import check_complete
 from coord_core.server.standby.owner import OwnerNode, initial_bootstrap
-from coord_core.server.standby.renewal import UNLIMITED_WAIT_S_MIN, WAIT_S_MIN, renew_cluster
+from coord_core.server.standby.renewal import WAIT_S_MIN, renew_cluster
 from coord_core.server.standby.standby import Standby
 from coord_core.server.standby.takeover import Silence
 from coord_core.server.storage_thread import StorageThread
@@ -238,9 +240,10 @@ class EngineNode:
         except LostTail:
             if not isinstance(shared, RenewableStorage):
                 raise
-            wait_s_min = WAIT_S_MIN if is_asynchronous(self._url) else UNLIMITED_WAIT_S_MIN
+            # Leases are limited only on a database that is expected to lose writes.
+            wait_s_min = WAIT_S_MIN if is_asynchronous(self._url) else UNKNOWN_LEASES_S
             await self._retry_while_unavailable(
-                lambda: renew_cluster(self.storage, shared, time.time, wait_s_min, UNLIMITED_WAIT_S_MIN)
+                lambda: renew_cluster(self.storage, shared, time.time, wait_s_min, UNKNOWN_LEASES_S)
             )
         return await self._load_cluster(standby, shared)
 
@@ -249,8 +252,9 @@ class EngineNode:
             check_complete(warm.restored)
             return warm.restored, warm
         while (restored := await self._retry_while_unavailable(lambda: self.storage.run(shared.load))) is None:
+            bootstrap = initial_bootstrap(self._own, self._parts.founding.first_index(time.time()))
             with suppress(Unavailable):
-                await self.storage.run(lambda: shared.form(initial_bootstrap(self._own)))
+                await self.storage.run(partial(shared.form, bootstrap))
         check_complete(restored)
         return restored, None
 

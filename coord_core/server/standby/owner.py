@@ -30,9 +30,9 @@ from coord_core.storage.api import Bootstrap, Restored
 REPORT_EVERY_S = 5.0
 
 
-def initial_bootstrap(own: PeerIdentity) -> Bootstrap:
+def initial_bootstrap(own: PeerIdentity, first_index: int) -> Bootstrap:
     """Return the bootstrap of a new cluster, whose first owner is this node."""
-    return Founders(msgspec.structs.replace(own, name=MEMBER_NAME), ()).bootstrap(secrets.token_hex(16))
+    return Founders(msgspec.structs.replace(own, name=MEMBER_NAME), ()).bootstrap(secrets.token_hex(16), first_index)
 
 
 class OwnerNode:

@@ -35,9 +35,6 @@ logger = logging.getLogger("coord.server")
 
 #: Minimum time to wait for the leases of sessions that the database has lost.
 WAIT_S_MIN = ASYNCHRONOUS_LEASE_MS_MAX / 1000
-#: The minimum time to wait for lost leases if their TTLs were not limited.  TTLs are not limited if the database is not expected to
-#: lose writes.  This time covers the longest default TTL, which is that of HTTP leases.
-UNLIMITED_WAIT_S_MIN = 30.0
 #: Rows that are encoded in one step.
 _ROWS_PER_STEP = 10_000
 #: Records that are written in one step.

@@ -19,7 +19,7 @@ from coord_core.replica.health.hung_disk import HANGS_AFTER_MS
 from coord_core.server.lifecycle import NodeParts
 from coord_core.server.net.clients import ClientConnection
 from coord_core.server.net.connections import AcceptedConnection
-from coord_core.server.progress import Progress
+from coord_core.server.progress import Progress, founding_progress
 from coord_core.server.standby.log_follower import LogFollower
 from coord_core.server.standby.owner_watch import OwnerWatch
 from coord_core.server.standby.standby_clients import StandbyClients
@@ -50,7 +50,9 @@ class Standby:
         self._follower = LogFollower(own.name, storage, self._check_credentials)
         self._clients = StandbyClients(own, parts.config.limits, parts.credentials, self._follower, engine, self.hangs_s, problems)
         self._watch = OwnerWatch(own, parts.credentials, parts.config.limits, self)
-        self._takeover = Takeover(own.name, own.client_address, storage, self._watch, self._on_owner_observed, silence)
+        self._takeover = Takeover(
+            own.name, own.client_address, storage, self._watch, self._on_owner_observed, silence, parts.founding
+        )
         self._takeover.is_allowed = False
         # Whether this node's credentials have ever fitted.  If this node has been part of its cluster already, it was the owner.
         self._has_fitted = parts.formed.is_set()
@@ -124,6 +126,10 @@ class Standby:
         """Empty if there is no cluster yet."""
         return self._clients.owner.cluster_id
 
+    @property
+    def _waits_to_form(self) -> bool:
+        return not self.cluster_id and self._parts.founding.wait_s > 0
+
     def accept(self, connection: AcceptedConnection, hello: Hello, protocol_version: int, rights: Rights) -> ClientConnection:
         """Answer Hello, and return the handler of the connection."""
         if hello.role != CLIENT:
@@ -131,6 +137,8 @@ class Standby:
         if self._owner is None:
             why = self.problem or f"{self._engine} has not answered yet"
             raise Unavailable(f"this node does not know its cluster yet, and tries again: {why}")
+        if self._waits_to_form:
+            raise Unavailable(self._parts.founding.notice)
         return self._clients.accept(connection, protocol_version, rights, hash_of(hello.token))
 
     def access(self) -> AccessView:
@@ -149,6 +157,8 @@ class Standby:
             return Progress("waits for the database of its cluster", advances=True)
         if self._clients.misfit:
             return Progress(f"will not take over: {self._clients.misfit}")
+        if self._waits_to_form:
+            return founding_progress(self._parts.founding.notice)
         if not owner.name:
             return Progress("waits for a heartbeat of the owner, or takes over the storage", advances=True)
         if not self._follower.has_caught_up:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from coord_core.errors import Unavailable
+from coord_core.server.founding import QUICK, Founding
 from coord_core.server.log_limiter import LogLimiter
 from coord_core.server.standby.owner_watch import OwnerWatch
 from coord_core.server.storage_thread import StorageThread
@@ -87,6 +88,7 @@ class Takeover:
         watch: OwnerWatch,
         seen: Callable[[Ownership], None],
         silence: Silence | None = None,
+        founding: Founding = QUICK,
     ) -> None:
         """`seen` is called after each poll, with the present owner, which has no name or address until it is confirmed.
 
@@ -98,6 +100,9 @@ class Takeover:
         self._watch = watch
         self._seen = seen
         self._silence = silence or Silence()
+        self._founding = founding
+        # Since when this node has seen no cluster in the storage; None if there is one.
+        self._empty_since: float | None = None
         self._problems = LogLimiter()
         self._woken = asyncio.Event()
         # The result of the last poll, unless that one has failed, and the last owner that was confirmed.
@@ -139,7 +144,7 @@ class Takeover:
         confirmed = self._confirmed(owner)
         self._watch.follow(confirmed)
         self._seen(confirmed)
-        if not self.is_allowed:
+        if self._waits_for_earlier_leases(owner) or not self.is_allowed:
             return None
         if not owner.name:
             reason = "nobody owns the storage"
@@ -161,6 +166,16 @@ class Takeover:
         taken = await self._storage.run(shared.observe)
         # Another node may have taken the storage meanwhile.  This node must not release that node's ownership when it stops.
         return taken if (taken.name, taken.address) == (self._name, self._address) else None
+
+    def _waits_for_earlier_leases(self, owner: Ownership) -> bool:
+        """Whether the storage has no cluster, and it is too early to form one: the database may have been emptied."""
+        if owner.cluster_id or not self._founding.wait_s:
+            self._empty_since = None
+            return False
+        if self._empty_since is None:
+            self._empty_since = self.answered_at
+            logger.warning("node %s finds no cluster in its database: %s", self._name, self._founding.notice)
+        return self.answered_at - self._empty_since < self._founding.wait_s
 
     def _confirmed(self, owner: Ownership) -> Ownership:
         """Return the owner if it works on this database, and otherwise the same ownership without name and address.

@@ -34,7 +34,7 @@ def start_node(tmp_path: Path) -> Iterator[StartNode]:
 
         def start(name: str, data_dir: Path, *flags: str) -> str:
             log = tmp_path / f"{name}.log"
-            words = ["server", "--name", name, "--data-dir", str(data_dir), "--listen", "127.0.0.1:0", *flags]
+            words = ["server", "--quick-start", "--name", name, "--data-dir", str(data_dir), "--listen", "127.0.0.1:0", *flags]
             process = subprocess.Popen([*COORD, *words], stderr=stack.enter_context(log.open("wb")))
             stack.callback(process.wait)
             stack.callback(process.kill)

@@ -222,6 +222,7 @@ def test_server_runs_in_the_foreground_until_sigterm(tmp_path: Path) -> None:
     words = [
         *COORD,
         "server",
+        "--quick-start",
         "--name",
         "n1",
         "--data-dir",
@@ -263,7 +264,7 @@ def test_node_terminated_before_bootstrap_forms_no_cluster(tmp_path: Path) -> No
 @pytest.mark.more
 def test_server_on_a_directory_in_use_reports_a_refused_start(tmp_path: Path) -> None:
     """Another process has the directory, so the message must not say that a node has stopped."""
-    words = [*COORD, "server", "--name", "n1", "--data-dir", str(tmp_path / "n1"), "--listen", "127.0.0.1:0"]
+    words = [*COORD, "server", "--quick-start", "--name", "n1", "--data-dir", str(tmp_path / "n1"), "--listen", "127.0.0.1:0"]
     with subprocess.Popen([*words, "--init", "--founders", "n1"], stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
         while "listens for clients" not in node.stderr.readline():

@@ -251,7 +251,19 @@ def test_command_outlives_the_death_of_the_leader(start_dev: StartDev) -> None:
 @pytest.fixture
 def full(tmp_path: Path) -> Iterator[Any]:
     """A node that accepts one client."""
-    words = ["server", "--name", "n1", "--data-dir", str(tmp_path / "n1"), "--listen", "127.0.0.1:0", "--init", "--founders", "n1"]
+    words = [
+        "server",
+        "--quick-start",
+        "--name",
+        "n1",
+        "--data-dir",
+        str(tmp_path / "n1"),
+        "--listen",
+        "127.0.0.1:0",
+        "--init",
+        "--founders",
+        "n1",
+    ]
     words += ["--limits.client-connections-max", "1"]
     with subprocess.Popen([*COORD, *words], stderr=subprocess.PIPE, text=True) as process:
         try:

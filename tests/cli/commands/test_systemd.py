@@ -40,7 +40,9 @@ class Systemd:
             journal = os.fstat(stderr.fileno())
             said = {"NOTIFY_SOCKET": str(address), "JOURNAL_STREAM": f"{journal.st_dev}:{journal.st_ino}"}
             environment = {**os.environ, **said, **environment}
-            with subprocess.Popen([*COORD, "server", *node, *way, *flags], env=environment, stderr=stderr) as process:
+            with subprocess.Popen(
+                [*COORD, "server", "--quick-start", *node, *way, *flags], env=environment, stderr=stderr
+            ) as process:
                 try:
                     yield Unit(process, channel, log)
                 finally:

@@ -45,7 +45,7 @@ def test_cluster_and_its_clients_work_with_the_generated_files(secrets: Path, tm
             own = ["--name", name, "--data-dir", str(tmp_path / name), "--listen", addresses[name], *way]
             files = {"--token-file": "token", "--tls.cert": f"{name}.pem", "--tls.key": f"{name}.key", "--tls.ca": "ca.pem"}
             flags = [word for flag, file in files.items() for word in (flag, str(secrets / file))]
-            node = stack.enter_context(subprocess.Popen([*COORD, "server", *own, *flags]))
+            node = stack.enter_context(subprocess.Popen([*COORD, "server", "--quick-start", *own, *flags]))
             stack.callback(node.kill)
         asking = ["--url", f"coords://{','.join(addresses.values())}", "--token-file", str(secrets / "token")]
         until(

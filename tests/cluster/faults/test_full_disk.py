@@ -35,7 +35,7 @@ def disks(nodes: Nodes) -> Iterator[dict[str, SmallDisk]]:
         for name in nodes.names:
             nodes.data(name).mkdir()
             disks[name] = SmallDisk(nodes.data(name), SIZE)
-            nodes.commands[name] = disks[name].command([*COORD, "server"])
+            nodes.commands[name] = disks[name].command([*COORD, "server", "--quick-start"])
         yield disks
     except NotAllowed as reason:
         pytest.skip(str(reason))

@@ -105,7 +105,7 @@ def test_coord_server_publishes_its_audit_log(tmp_path: Path) -> None:
         "/audit",
     ]
     with (tmp_path / "log").open("w") as log:
-        node = subprocess.Popen([*COORD, "-q", "server", *options], stderr=log)
+        node = subprocess.Popen([*COORD, "-q", "server", "--quick-start", *options], stderr=log)
     try:
         with coord_core.connect(f"coord://{address}") as client:
             grant = client.lock("/l").acquire()

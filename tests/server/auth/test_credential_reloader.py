@@ -279,7 +279,8 @@ from coord_core.server.process import serve
 credential_reloader.POLL_INTERVAL_S = 1000
 logging.basicConfig(level=logging.INFO)
 data = Path(sys.argv[1])
-serve(ServerConfig(name="n1", data_dir=data, token_file=data.with_name("token"), listen="127.0.0.1:0", init=True, founders=("n1",)))
+forming = {"init": True, "founders": ("n1",), "quick_start": True}
+serve(ServerConfig(name="n1", data_dir=data, token_file=data.with_name("token"), listen="127.0.0.1:0", **forming))
 """
 
 

@@ -15,7 +15,7 @@ from coord_core.protocol.administration import RemoveMember, TransferLeadership
 from coord_core.protocol.members import Member
 from coord_core.protocol.results import Done
 from coord_core.raft.messages import Configuration, SnapshotMetadata
-from coord_core.server.recovery.new_cluster import GAP, INDEXES_PER_SECOND
+from coord_core.server.founding import GAP, INDEXES_PER_SECOND
 from coord_core.server.recovery.recovery import recover
 from coord_core.storage.api import Batch, Bootstrap, Identity
 from coord_core.storage.sqlite.backup_creation import save

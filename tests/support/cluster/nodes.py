@@ -147,7 +147,7 @@ class Nodes:
     def _start(self, name: str, forming: Sequence[str]) -> None:
         place = ["--engine", self._engine] if self._engine else ["--data-dir", str(self.data(name)), *forming]
         flags = ["--name", name, *place, *self.network.listening(name), *self._flags]
-        command = self.network.command(name, [*self.commands.get(name, [*COORD, "server"]), *flags])
+        command = self.network.command(name, [*self.commands.get(name, [*COORD, "server", "--quick-start"]), *flags])
         with (self.directory / f"{name}.log").open("ab") as log:
             self._processes[name] = subprocess.Popen(
                 tied_to_parent(command), stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True

@@ -54,4 +54,4 @@ def _pause_file(data: Path) -> Path:
 
 if __name__ == "__main__":
     process.Server = functools.partial(Server, open_storage=PausingStorage)  # type: ignore[misc, assignment]
-    sys.exit(run(["server", *sys.argv[1:]]))
+    sys.exit(run(["server", "--quick-start", *sys.argv[1:]]))

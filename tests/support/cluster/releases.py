@@ -82,7 +82,8 @@ class Release:
 
     def node(self, *flags: str) -> Sequence[str]:
         """Return the command of a node, for `Nodes.commands`."""
-        return self.coord("server", *flags)
+        quick = ["--quick-start"] if (self.path / "coord_core/server/founding.py").exists() else []
+        return self.coord("server", *quick, *flags)
 
     def coord(self, *words: str) -> Sequence[str]:
         return self.python("-m", "coord_core.cli.main", *words)
