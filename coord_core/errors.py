@@ -48,7 +48,7 @@
         +-- Fenced              another node has taken over the shared storage: this one stands by
         +-- LostTail            the database has lost acknowledged writes: the node stands by
 
-A refusal that a program must expect is a result, not an error: `acquire` returns None if the lock is busy.
+A refusal that a program must expect is a result, not an error: `try_acquire` returns None if the lock is busy.
 
 An error's message is for people. Its facts are in `details`, a dict of plain values. Every error can be pickled, so Celery and
 multiprocessing can pass it on. On the wire an error is `(code, message, details)`; `code` is the name of the class.

@@ -56,6 +56,8 @@ REPLACEMENTS = {
     "Several tasks": "Several threads",
     "whichever task": "whichever thread",
     "the task is cancelled": "the wait is interrupted",
+    "the body is cancelled, and each write": "each write",
+    "to coord inside it": "to coord inside the body",
     "is cancelled": "is interrupted",
     "`Consumer`": "`Subscription`",
     # for the docstrings of `on_election`, and of the message bus's `consumer`
@@ -164,6 +166,8 @@ class Form:
             return
         if node.name == "__aiter__":  # the method awaits nothing, so the body is the same
             yield f"def __iter__(self) -> {blocking_type(_return_annotation(node))}:\n    {ast.unparse(node.body[-1])}"
+        elif "overload" in map(ast.unparse, node.decorator_list):
+            yield f"@overload\ndef {node.name}({ast.unparse(node.args)}) -> {blocking_type(_return_annotation(node))}: ..."
         elif node.name[0] != "_":
             by_hand = BY_HAND.get((self._node.name, node.name))
             body = _call_by_hand(node, by_hand) if by_hand else self._body(node)

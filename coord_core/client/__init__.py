@@ -13,7 +13,7 @@
   `deliveries`: consumes a parking lot, and can leave deliveries stalled.  `pending`: the pending calls of Celery's keys.
 - `wait_limit`: limits the time for which a thread waits, over several blocking calls.
 - `arguments`: validates arguments.  `path_templates`: fills them into the path of a decorator.
-- `forms`: decorators that configure the blocking form of a method.  `lock_habits`: warnings for users of other libraries' locks.
+- `forms`: decorators that configure the blocking form of a method.
 - `tricks`: all code that depends on the interpreter's internals, with the reasons.
 """
 

@@ -345,6 +345,7 @@ class AsyncClient(AsyncResourceFactory):
             raise SessionClosed("this client has no session yet: call wait_connected() before hand_off()")
         await self._core._close_consumers(left)
         command = HandOff(session, attachment, hold_for_ms)
+        driver.blocks.end_own()
         driver.is_handing_off = True
         try:
             try:

@@ -26,7 +26,9 @@ from coord_core.client.arguments import Seconds, check_int, function, short_repr
 from coord_core.client.detached import Detached
 from coord_core.client.runtime import nested_calls
 from coord_core.client.runtime.address_resolver import AddressResolver, load, resolver_of
+from coord_core.client.runtime.blocks import Block
 from coord_core.client.runtime.callbacks import CallbackThread
+from coord_core.client.runtime.callers import CallSite
 from coord_core.client.runtime.driver import LOOP_CLOSED, Driver, Lease, asyncio_loop
 from coord_core.client.runtime.registrations import Registrations
 from coord_core.client.runtime.tls import NodeTls, tls_of
@@ -35,7 +37,7 @@ from coord_core.client.session.session import SessionConfig, SessionState, State
 from coord_core.client.token import refuse_pickling
 from coord_core.client.url import ClientUrl, hides_url, parse_url
 from coord_core.client.view import SessionView
-from coord_core.errors import InvalidRequest, SessionClosed, Unavailable
+from coord_core.errors import InvalidRequest, LockLost, SessionClosed, Unavailable
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import LockInfo, LockState
 from coord_core.protocol.revocations import Revocation
@@ -133,6 +135,8 @@ class Core:
         #: This client's candidacies and memberships.
         self.roles: weakref.WeakSet[Role] = weakref.WeakSet()
         self.registrations = Registrations()
+        #: Clients with the same scope share their `with` blocks: see `OpenBlocks`.  Set it before the first call.
+        self.block_scope: Hashable = None
         self.session = SessionView(self._url.ttl_ms)
 
     def is_inherited(self) -> bool:
@@ -157,6 +161,7 @@ class Core:
 
     def make_successor(self) -> Self:
         successor = type(self)(self._url, label=self._owner.label)
+        successor.block_scope = self.block_scope
         successor.session._share_listeners(self.session)
         if not self.is_inherited():
             # The program may have kept `client.session`, so that object goes to the successor.
@@ -236,6 +241,7 @@ class Core:
         work = driver.work
         work.add_cancelled(driver.session.holders())
         work.discard_own()  # do not wait for work that the calling task or thread runs itself
+        driver.blocks.end_own()
         can_wait = not self._may_be_awaited_by_work(driver)
         try:
             await self._close_consumers(None if timeout is None else timeout / 2)
@@ -295,6 +301,7 @@ class Core:
         driver, self._driver = self._driver, None
         try:
             if driver is not None:
+                driver.blocks.end_own()
                 driver.work.stop()  # an election candidate must not become leader while the client waits for its last responses
                 await self._close_connections(driver, timeout, remotely=remotely)
         finally:  # this cleanup must also run if the caller is cancelled
@@ -352,6 +359,10 @@ class Core:
         driver, full_path = self.driver(), self._url.namespace + path
         if driver.session.holds(full_path, token):
             driver.work.enter((full_path, token), full_path, holder)
+
+    def open_block(self, block: Block, path: str, token: int, site: CallSite, error: Callable[[], LockLost]) -> None:
+        """Let `block` end with a grant or an epoch.  `path`: the handle's path.  Raises `SessionClosed`."""
+        block.open(self.driver().blocks, self._url.namespace + path, token, site, error)
 
     def leave_work(self, path: str, token: FencingToken, holder: Hashable) -> None:
         """The body of one `with` statement has ended."""
@@ -509,7 +520,7 @@ class Core:
             detached=self._detached,
             request_timeout_ms=url.timeout_ms,
         )
-        driver = Driver(config, self._get_tls(), self._lease, resolver)
+        driver = Driver(config, self._get_tls(), self._lease, resolver, self.block_scope)
         driver.on_state = self._notify_state_change
         driver.session.holds_more = self._holds_more_than_grants
         driver.on_revocation.append(self._notify_revocation)

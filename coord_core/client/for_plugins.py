@@ -8,7 +8,7 @@ This module does not load the blocking client.  It does load the async one, so A
 # ruff: noqa: I001 -- sorted by reason
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -68,6 +68,11 @@ def keep_places_for_hand_off(client: AsyncClient) -> None:
     task = asyncio.current_task()
     assert task is not None
     client._core.driver().is_leaving = lambda: task.cancelling() > 0
+
+
+def share_blocks(client: Client, scope: Hashable) -> None:
+    """Let the new clients with this `scope` count as one: inside a lost `with lock` of one, the others refuse writes, too."""
+    client._inner._core.block_scope = scope
 
 
 def gather(client: Client, calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:

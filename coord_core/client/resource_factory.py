@@ -58,9 +58,9 @@ class AsyncResourceFactory:
         Args:
             path: Name of the lock, such as "/jobs/nightly".
             label: Shown to people who ask who holds the lock. Default: the client's label.
-            reentrant: Allow this handle to acquire the lock again while it holds it, whichever
-                task uses it. It must be released as often. Unlike `threading.RLock`, it keeps
-                nobody apart who shares the handle.
+            reentrant: Let the holder acquire the lock again, through any reentrant handle of
+                this client. It must release it as often. Other threads and tasks wait, except
+                tasks that the holder has started while it holds the lock.
             lock_delay: Seconds for which nobody gets the lock if this holder ends without
                 releasing it.
             takeover: For a client with a detached session: what to do if an earlier attempt
@@ -69,8 +69,8 @@ class AsyncResourceFactory:
                 fencing token.
             after_parked: Do not overtake work that is parked for this lock: while there is any,
                 `acquire` returns None although the lock is free.
-            timeout: Seconds for which a `with` statement waits for the lock; then it raises
-                `TimeoutError`. None waits without limit. `acquire` has its own.
+            timeout: Seconds for which `with` waits for the lock, and `acquire` without a timeout
+                of its own; then they raise `TimedOut`. None waits without limit.
             order: Sorts the waiters that have one: a number, a date or a time. The smallest gets
                 the lock first. The other waiters keep their places in the queue.
 
@@ -118,7 +118,7 @@ class AsyncResourceFactory:
             after_parked: Do not overtake work that is parked for this semaphore; as for `lock`.
             adjust: Make `limit` the semaphore's limit each time this handle acquires, unless
                 `set_limit` was called.
-            timeout: Seconds for which a `with` statement waits for permits, as for `lock`.
+            timeout: Seconds to wait for permits, as for `lock`.
             order: Sorts the waiters, as for `lock`.
 
         Raises:

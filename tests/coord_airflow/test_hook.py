@@ -47,6 +47,23 @@ def test_with_block_raises_lock_lost_at_its_end_if_the_lock_was_broken(client: c
         client.lock("/orders").break_(held.token, "a test", force=True)
 
 
+def test_hooks_refuse_writes_inside_a_lost_block(client: coord_core.Client):
+    def work() -> None:
+        with CoordHook().lock("/orders", ttl=3) as held:
+            client.lock("/orders").break_(held.token, "a test", force=True)
+            until(lambda: not held.is_held_locally())
+            CoordHook().publish("/loaded", b"late")
+
+    with pytest.raises(coord_core.LockLost):
+        work()
+    assert CoordHook().publish("/loaded", b"after the block") == 0
+
+
+def test_wait_inside_the_own_block_raises(client: coord_core.Client):
+    with CoordHook().lock("/orders"), pytest.raises(coord_core.InvalidRequest, match="itself"), CoordHook().lock("/orders"):
+        pass
+
+
 def test_killed_earlier_try_does_not_cause_a_skip_if_on_busy_is_set_to_skip(
     client: coord_core.Client, monkeypatch: pytest.MonkeyPatch
 ):

@@ -22,7 +22,10 @@ class Index:
 
 def arguments(client: coord_core.Client) -> None:
     lock = client.lock(PATH, timeout=Decimal(2), lock_delay=timedelta(seconds=1), order=date(2030, 1, 1))
-    lock.acquire(Fraction(1, 2))
+    assert_type(lock.acquire(), coord_core.Grant)
+    assert_type(client.semaphore(PATH, 1).acquire(permits=1), coord_core.Grant)
+    assert_type(lock.acquire(Fraction(1, 2)), coord_core.Grant | None)
+    assert_type(lock.acquire(blocking=False), coord_core.Grant | None)
     lock.acquire(blocking=True, timeout=2)
     client.semaphore(PATH, Index(), permits=2.0).holders(limit=Index())
     client.rate_limiter(PATH, Decimal("0.5"), burst=Index()).acquire(Index(), timedelta(1))
@@ -49,6 +52,7 @@ def arguments(client: coord_core.Client) -> None:
 async def async_arguments(client: coord_core.AsyncClient) -> None:
     async with client.lock(PATH, timeout=timedelta(1)):
         await client.value(PATH).set(memoryview(b"x"), Decimal(1))
+    assert_type(await client.read_write_lock(PATH).write().acquire(), coord_core.AsyncGrant)
     await client.topic(PATH).publish("text")  # wrong
 
 

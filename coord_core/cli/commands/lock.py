@@ -233,6 +233,7 @@ async def _run_once_per_period(
                 await _find_leader(options, client)
                 wait = None if options.wait is None else max(0.0, options.wait - (clock() - began))
                 grant = await stack.enter_async_context(client.lock(options.path, label=label, timeout=wait).once_per(period))
+                grant._end_block()  # at a loss, `run_command` stops the command, so it must not be cancelled
             if code := await run_command(grant):
                 raise CommandFailed(code)
             if signals.ending is not None:  # a signal may have interrupted the command, so do not record the run as done

@@ -34,8 +34,8 @@ def lead(election: Blocking[AsyncDistributedLeaderElection], timeout: Seconds | 
                 print("step", step, "in epoch", leadership.epoch)
 
     A thread cannot be interrupted when leadership is lost: check `is_leader_locally`
-    between the steps of the body. If an outage ends a session that holds nothing, the wait
-    goes on in the next one.
+    between the steps of the body. From then on, each write to coord inside the body raises
+    `LockLost`. If an outage ends a session that holds nothing, the wait goes on in the next one.
 
     Args:
         timeout: Seconds to wait for the election; None waits without limit.

@@ -6,6 +6,7 @@ from coord_core.client.blocking.bridge import Blocking, Bridge
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
 from coord_core.client.resources.election import AsyncDistributedLeaderElection
 from coord_core.client.resources.leadership import OneUse, lost_error
+from coord_core.client.runtime.blocks import Block
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
 from coord_core.types import Epoch
 
@@ -17,8 +18,9 @@ class Leadership:
             print("this process leads, epoch", leadership.epoch)
 
     Made by `DistributedLeaderElection.lead`. A thread cannot be interrupted when leadership
-    is lost: check `is_leader_locally` between the steps of the body. Leaving the context
-    raises `LeadershipLost` if this process stopped leading meanwhile.
+    is lost: check `is_leader_locally` between the steps of the body. From then on, each write
+    to coord inside the body raises an error that is both `LockLost` and `LeadershipLost`.
+    Leaving the context raises `LeadershipLost`.
     """
 
     def __init__(self, election: Blocking[AsyncDistributedLeaderElection], timeout: float | None) -> None:
@@ -54,8 +56,8 @@ class Leadership:
             TimedOut: Not elected in time. This process is not a candidate any more.
             CoordError: As `DistributedLeaderElection.enter` does.
         """
-        hold = entering(self)
-        return self._client.acquire(lambda: self._acquire_leadership(hold), lambda _: hold.end(), lambda _: self)
+        hold, block = entering(self), Block()
+        return self._client.acquire(lambda: self._acquire_leadership(hold, block), lambda _: hold.end(), lambda _: self)
 
     @always_released
     def __exit__(
@@ -69,19 +71,21 @@ class Leadership:
         """
         candidacy = self._candidacy
         assert candidacy is not None
+        candidacy._end_body()
         lost = None if self.is_leader_locally() or candidacy._was_given_up else lost_error(candidacy, self._epoch)
         hold.leave(self._client, lambda: self._resign(error), error)
         if lost is not None and error is None:
             raise lost
 
-    async def _acquire_leadership(self, hold: Hold) -> AsyncCandidacy:
-        self._candidacy, self._epoch = await self._use.lead(self._election._inner, self._timeout)
+    async def _acquire_leadership(self, hold: Hold, block: Block) -> AsyncCandidacy:
+        self._candidacy, self._epoch = await self._use.lead(self._election._inner, self._timeout, block)
         hold.start(self._client.send, self._resign)
         return self._candidacy
 
     async def _resign(self, error: BaseException | None = None) -> None:
         """`error`: the exception that the body raised."""
         assert self._candidacy is not None
+        self._candidacy._end_body()
         self._use.is_over = True
         if error is None:
             await self._candidacy.resign()

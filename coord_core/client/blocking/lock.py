@@ -4,6 +4,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 """
 
 from collections.abc import Sequence
+from typing import overload
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Attempt, Grant, LockHandle
@@ -28,8 +29,25 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     default).
 
     Made by `Client.lock`. Several threads can share an object, and get the lock one after
-    the other. `with lock as grant:` acquires and releases.
+    the other. `with lock as grant:` acquires and releases. If the lock is lost, each write
+    to coord inside the body raises `LockLost`.
     """
+
+    @overload
+    def acquire(
+        self, timeout: None = None, *, lock_delay: Seconds | None = None, job: Job | None = None, order: Order | None = None
+    ) -> Grant: ...
+
+    @overload
+    def acquire(
+        self,
+        timeout: Seconds | None = None,
+        *,
+        blocking: bool = True,
+        lock_delay: Seconds | None = None,
+        job: Job | None = None,
+        order: Order | None = None,
+    ) -> Grant | None: ...
 
     def acquire(
         self,
@@ -49,7 +67,8 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         If an outage ends a session that holds nothing, the wait goes on in the next one.
 
         Args:
-            timeout: Seconds to wait; 0 does not wait, None waits without limit.
+            timeout: Seconds to wait; 0 does not wait. None: as given to `Client.lock`, by
+                default without limit.
             blocking: False does not wait, as `timeout=0`.
             lock_delay: Seconds for which nobody gets the lock if this holder ends without
                 releasing it. None: as given to `Client.lock`.
@@ -58,10 +77,13 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
             order: Sorts the waiters. None: as given to `Client.lock`.
 
         Returns:
-            The grant, or None if the lock was not acquired: the time passed first, or the job
-            was done already. With `timeout=0` also if this handle holds the lock already.
+            The grant. With a `timeout` or `blocking=False`, None if the lock was not acquired:
+            the time passed first, or the job was done already. With `timeout=0` also if this
+            handle holds the lock already.
 
         Raises:
+            TimedOut: The call has no `timeout`, and that of the handle has passed, or `cancel`
+                has ended the wait. The lock is not held.
             Unavailable: No leader was reached in time. The lock is not held; try again.
             SessionExpired: The session was lost while waiting, with something else that it held.
                 The lock is not held.
@@ -69,10 +91,10 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
                 not held; try again later.
             OutcomeUnknown: The disks are full, and an earlier copy of the request may have been
                 granted. It is withdrawn; the lock is not held.
-            InvalidRequest: The caller already holds the lock through this handle, and would wait
-                for itself. Release it first.
-            LockLost: This reentrant handle has lost the lock. Release it as often as it was
-                acquired, then acquire it again.
+            InvalidRequest: The caller would wait for itself: it holds the lock through this
+                handle, or is inside a `with` block of it. Release it first.
+            LockLost: The caller is inside a `with` block whose lock is lost. Or it has lost this
+                reentrant lock: release it as often as it was acquired, then acquire it again.
             WrongType: The path belongs to a resource of another type.
         """
         return self._client.acquire(
@@ -147,7 +169,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     def release(self, *, quarantine: Seconds = 0, done_for: Seconds | None = None, wait: bool = True) -> None:
         """Give the lock back; the next waiter gets it at once.
 
-        A reentrant handle gives it back with its last release.
+        A reentrant lock is given back with its last release.
 
         Args:
             quarantine: Seconds for which nobody gets the lock after this release.

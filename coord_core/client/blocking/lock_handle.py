@@ -14,6 +14,7 @@ from coord_core.client.resources.attempt import AsyncAttempt
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle
 from coord_core.client.runtime import callers
+from coord_core.client.runtime.blocks import Block
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
 from coord_core.errors import Skipped
 from coord_core.protocol.locks import LockBroken
@@ -28,7 +29,7 @@ class Grant:
             grant.check()
             print("send this along with every write:", grant.token)
 
-    A grant is a context manager, too, which releases it at the end.
+    A grant is a context manager, too, which works as `with lock` does.
 
     A process can be suspended and wake up after its lease has ended. `is_held_locally` and
     `check` cannot prevent a late write after that; a store that checks `token` can (see
@@ -96,7 +97,7 @@ class Grant:
     def __enter__(self) -> Grant:
         try:
             entering(self).start(self._client.send, self._release_grant)
-            self._inner._start_work(callers.thread())
+            self._inner._start_block(Block(), callers.thread())
         except BaseException:  # a signal handler can raise here
             self._client.send(self._release_grant)
             raise
@@ -107,9 +108,11 @@ class Grant:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None, hold: Hold
     ) -> None:
         """Release, as at the end of `with lock`."""
+        self._inner._end_block()
         hold.leave(self._client, lambda: self._inner.__aexit__(kind, error, trace), error)
 
     async def _release_grant(self) -> None:
+        self._inner._end_block()
         if self._inner._is_held_even_while_closing():  # if the lock is not held, the caller has already released it
             await self._inner.__aexit__(None, None, None)
 
@@ -143,8 +146,8 @@ class LockHandle[H: AsyncLockHandle](Blocking[H]):
     def cancel(self) -> None:
         """End all calls of `acquire` that wait through this handle, in whichever thread.
 
-        They return None. A `with` statement or a decorated function that waits raises `TimedOut`.
-        What this handle holds stays held.
+        Those with a `timeout` of their own return None. The others raise `TimedOut`, as do a
+        `with` statement and a decorated function. What this handle holds stays held.
         """
         self._client.run(self._inner.cancel)
 
@@ -191,14 +194,14 @@ class LockHandle[H: AsyncLockHandle](Blocking[H]):
             return self._inner.grant
 
     def __enter__(self) -> Grant:
-        """Acquire.
+        """Acquire.  If the lock is lost, each write to coord inside the body raises `LockLost`.
 
         Raises:
             TimedOut: The handle was made with a `timeout`, which has passed. Nothing is held.
         """
-        hold = entering(self)
+        hold, block = entering(self), Block()
         # Keep this a single statement: otherwise an exception from a signal handler could come between acquiring and returning.
-        return self._client.acquire(lambda: self._enter(hold), lambda _: hold.end(), self._to_blocking_grant)  # type: ignore[return-value]
+        return self._client.acquire(lambda: self._enter(hold, block), lambda _: hold.end(), self._to_blocking_grant)  # type: ignore[return-value]
 
     @always_released
     def __exit__(
@@ -210,13 +213,15 @@ class LockHandle[H: AsyncLockHandle](Blocking[H]):
             LockLost: The lock was lost while the body ran. Not raised if the body raised an
                 exception itself.
         """
+        if hold.result is not None:
+            hold.result.grant._end_block()
         hold.leave(self._client, lambda: self._inner._leave(hold.result, error), error)
 
     def _to_blocking_grant(self, grant: AsyncGrant | None) -> Grant | None:
         return None if grant is None else Grant(grant, self._client)
 
-    async def _enter(self, hold: Hold) -> AsyncGrant:
-        grant = await self._inner._enter(hold)
+    async def _enter(self, hold: Hold, block: Block) -> AsyncGrant:
+        grant = await self._inner._enter(hold, block)
         hold.start(self._client.send, lambda: self._inner._release_grant(grant))
         return grant
 

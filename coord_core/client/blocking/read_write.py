@@ -3,6 +3,8 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
+from typing import overload
+
 from coord_core.client.arguments import IntLike, Seconds
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
@@ -64,6 +66,12 @@ class ReadWriteHandle(LockHandle[AsyncReadWriteHandle]):
     def writes(self) -> bool:
         """True for a writer, which excludes everyone else. False for a reader, which excludes writers."""
         return self._inner.writes
+
+    @overload
+    def acquire(self, timeout: None = None) -> Grant: ...
+
+    @overload
+    def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> Grant | None: ...
 
     def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> Grant | None:
         """Take the lock, waiting for it in order of arrival.

@@ -4,6 +4,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 """
 
 from collections.abc import Sequence
+from typing import overload
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
@@ -39,6 +40,22 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         """The number of permits that it takes at a time."""
         return self._inner.permits
 
+    @overload
+    def acquire(
+        self, timeout: None = None, *, permits: IntLike | None = None, job: Job | None = None, order: Order | None = None
+    ) -> Grant: ...
+
+    @overload
+    def acquire(
+        self,
+        timeout: Seconds | None = None,
+        *,
+        blocking: bool = True,
+        permits: IntLike | None = None,
+        job: Job | None = None,
+        order: Order | None = None,
+    ) -> Grant | None: ...
+
     def acquire(
         self,
         timeout: Seconds | None = None,
@@ -53,7 +70,8 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         A waiter that wants many permits is not overtaken by others that want fewer.
 
         Args:
-            timeout: Seconds to wait; 0 does not wait, None waits without limit.
+            timeout: Seconds to wait; 0 does not wait. None: as given to `Client.semaphore`, by
+                default without limit.
             blocking: False does not wait, as `timeout=0`.
             permits: How many permits to take. None: as given to `Client.semaphore`.
             job: Take them for a job that must be done only once (see `Job`). Requires
@@ -61,8 +79,8 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
             order: Sorts the waiters. None: as given to `Client.semaphore`.
 
         Returns:
-            The grant, or None if no permits are held: the time passed first, or the job was
-            done already.
+            The grant. With a `timeout` or `blocking=False`, None if no permits are held: the
+            time passed first, or the job was done already.
 
         Raises:
             CoordError: As `DistributedLock.acquire` does.

@@ -117,6 +117,7 @@ class AsyncBusProducer(Handle):
     async def _send_to_consumer(self, data: bytes, blocked: Blocked, *, idempotent: bool) -> Any:
         tried: dict[StationLink, NotTaken | OutcomeUnknown] = {}
         handlers, driver = waiting_handlers(), self._registry.driver()
+        driver.blocks.check()
         if driver.work.is_stopping and self._client._may_be_awaited_by_work(driver):
             handlers += (driver.work.mark,)
         while (link := self._registry.directory.next(self.address, tried)) is not None:

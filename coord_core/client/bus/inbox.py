@@ -10,6 +10,7 @@ from typing import Any, NoReturn, Protocol, cast
 import msgspec
 
 from coord_core.client.arguments import is_coroutine_function
+from coord_core.client.runtime import blocks
 from coord_core.client.runtime.callbacks import CallbackThread
 from coord_core.client.runtime.nested_calls import Activity, Blocked
 from coord_core.client.runtime.running import CANCELLED, CallOutcome, run
@@ -108,6 +109,7 @@ class Inbox:
 
     async def _handle_messages(self, first: BusMessage) -> None:
         """Handle one message after the other, until the queue is empty."""
+        blocks.leave_all()
         job: BusMessage | None = first
         task = cast(asyncio.Task[None], asyncio.current_task())
         thread = None if self._is_coroutine else self._threads.pop() if self._threads else CallbackThread(self._hub)

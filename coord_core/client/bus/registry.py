@@ -19,6 +19,7 @@ from coord_core.client.core import CLOSE_TIMEOUT_S
 from coord_core.client.resources.group import KIND, AsyncDistributedMembershipGroup, AsyncJoinedMember
 from coord_core.client.resources.retries import Retries
 from coord_core.client.resources.watch import AsyncWatch
+from coord_core.client.runtime import blocks
 from coord_core.client.runtime.driver import Driver
 from coord_core.errors import (
     CoordError,
@@ -200,6 +201,7 @@ class BusRegistry:
 
     async def _keep_registered(self) -> None:
         """Register again after every lost session or missing answer, for as long as the client lives."""
+        blocks.leave_all()
         refusals = Retries(f"this process cannot register its consumers of the bus {self._group.path}")
         try:
             while self._member is not None and not self._client.is_over():

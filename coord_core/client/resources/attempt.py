@@ -110,6 +110,7 @@ class PeriodicRun(Run):
             await asyncio.sleep(min(pause, self._deadline - clock()))
             if self._lock._cancellations != cancellations:
                 raise cancelled_error(self._lock.path)
+            self._lock._client.driver().blocks.check()
             session.check_nothing_lost(losses)
             if clock() >= self._deadline:
                 if self._unavailable_reason:

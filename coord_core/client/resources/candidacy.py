@@ -11,6 +11,7 @@ from coord_core.client.core import Core
 from coord_core.client.forms import ends
 from coord_core.client.resources.feed import Feed, end
 from coord_core.client.runtime import callers
+from coord_core.client.runtime.blocks import Block
 from coord_core.client.runtime.work import ThreadJobs
 from coord_core.client.session.effects import SessionState
 from coord_core.client.session.subscriptions import StateDelivered
@@ -76,8 +77,9 @@ class AsyncCandidacy:
         self._feed = Feed(client.driver(), SubscriptionId(entered.candidate), after)
         self._listeners.append(self._on_revocation)
         self._work.on_stop.append(self._on_client_closing)
-        # Whether the leader's work is the body of `lead`, and whether that body has called the handle's `resign`.
-        self._has_body = self._was_given_up = False
+        # The body of `lead`, if that is the leader's work, and whether that body has called the handle's `resign`.
+        self._body: Block | None = None
+        self._was_given_up = False
         client.roles.add(self)
         self._drop_if_revoked()
         if self._work.is_stopping:
@@ -187,20 +189,38 @@ class AsyncCandidacy:
         """The leader's work runs until `stopped` or `resign`, or until the task or thread `holder` has ended."""
         self._work.add(self._work_key, self._full_path, holder)
 
+    def _start_body(self, body: Block, epoch: Epoch) -> None:
+        """The leader's work is the body of `lead`."""
+        self._body = body
+        if self.epoch != epoch:
+            body.lose()
+
+    def _end_body(self) -> None:
+        if self._body is not None:
+            self._body.end()
+
+    def _lose_body(self) -> None:
+        """Another candidate may lead from now on."""
+        if self._body is not None:
+            self._body.lose()
+            if not self._client.is_over():
+                self._client.driver().fail_lost_writes()
+
     def _is_held(self) -> bool:
         return self._must_resign or (self._end_error is None and (self._epoch or self._leaving) is not None)
 
     def _ask_work_to_stop(self) -> asyncio.Future[None] | None:
         """End the candidacy locally.  Return the end of the work that needs the leadership; None: there is none."""
         is_own = self._end_error is None and self._work.is_run_by_caller(self._work_key)
-        if is_own and self._has_body:
+        if is_own and self._body is not None:
             self._was_given_up = True
+            self._end_body()
             # If a thread calls `close` next, that may be a signal handler that ends the process.  A task goes on with the body.
             if isinstance(callers.caller(), asyncio.Task):
                 self._work.keep_through_close(self._work_key)
         self._end_locally()
         # A body goes on after the call, which may come from a signal handler.  Other callers know that their work has ended.
-        works = self._work.runs(self._work_key) and (self._has_body or not is_own)
+        works = self._work.runs(self._work_key) and (self._body is not None or not is_own)
         return asyncio.ensure_future(self._work.wait_for(self._work_key)) if works else None
 
     def _resign_soon(self) -> None:
@@ -232,6 +252,7 @@ class AsyncCandidacy:
         """End the candidacy and its work locally.  Return whether the cluster must be notified."""
         self._work.discard(self._work_key)
         self._end_locally()
+        self._lose_body()
         must_resign, self._must_resign = self._must_resign, False
         return must_resign
 
@@ -239,6 +260,8 @@ class AsyncCandidacy:
         """End the candidacy locally, so that its work stops.  The cluster keeps it until `resign`."""
         if self._end_error is None:
             self._must_resign = True
+            if self._body is not None:
+                self._body.stop()  # its last writes go through, because no other candidate can lead yet
             self._mark_ended(SessionClosed(reason or f"this candidate has resigned from {self.path}"))
             self._feed.close()
 
@@ -260,6 +283,7 @@ class AsyncCandidacy:
             except LostError as error:
                 if self._end_error is None:
                     self._mark_ended(error)
+                    self._lose_body()
                     await self._clean_up_after_work()
                 return
             if isinstance(item, StateDelivered):
@@ -283,6 +307,8 @@ class AsyncCandidacy:
             self._leaving = None  # the cluster has elected another leader without waiting any longer
         self._epoch = leader.epoch if leader is not None and leader.candidate == self.candidate else None
         self._drop_if_revoked()  # a keep-alive response may have revoked this epoch before this notification arrived
+        if self._body is not None and self._epoch != self._body.token:
+            self._lose_body()
         if not self._reports_end:
             self._report_lost_epoch_stopped()
         self._changed.set()

@@ -635,6 +635,7 @@ class Consumer[M](AsyncIterator[M]):
         except RetryableError, OutcomeUnknown:
             await asyncio.sleep(RETRY_DELAY_S)
         except LostError, NotHolder, NotFound:
+            self._source.driver().blocks.check()
             if self._source.driver().session.over is not None:
                 raise
             self._lose_consumer_role()
@@ -681,6 +682,7 @@ class Consumer[M](AsyncIterator[M]):
             # The next commit covers these messages too, unless the lease has ended meanwhile.
             self._check_consumer_role()
         except LostError, NotHolder, NotFound:
+            self._source.driver().blocks.check()
             self._lose_consumer_role()
         except CoordError:
             # A listener finishes the fetched messages.  The commit before its next fetch logs the error, and is retried.

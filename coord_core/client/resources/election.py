@@ -35,6 +35,7 @@ from coord_core.client.resources.leadership import AsyncLeadership
 from coord_core.client.resources.listeners import Listener, call_listener
 from coord_core.client.resources.retries import ADVICE_AT_END, Retries
 from coord_core.client.resources.watch import AsyncWatch
+from coord_core.client.runtime import blocks
 from coord_core.client.runtime.work import GRACE_S, ThreadJobs
 from coord_core.errors import (
     CoordError,
@@ -393,7 +394,8 @@ class AsyncDistributedLeaderElection(Handle):
                 return  # the candidate leads already
             if leader.attachment == driver.session.attachment_id:
                 driver.revoke(Revocation(LogIndex(0), self._full_path, FencingToken(leader.epoch), waits=False))
-                with contextlib.suppress(NotHolder):  # the old leader has stopped meanwhile, which has completed the transfer
+                # `NotHolder`: the old leader has stopped meanwhile, which has completed the transfer.
+                with contextlib.suppress(NotHolder), blocks.outside():
                     await driver.run(replace(transfer, to=CandidateId(0), force=True), self._full_path)
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -405,6 +407,7 @@ class AsyncDistributedLeaderElection(Handle):
     # --- on_election -------------------------------------------------------------------------------------------------------------
 
     async def _campaign(self, candidacy: AsyncCandidacy | None, listener: Listener[Epoch], on_lost: Listener[Epoch] | None) -> None:
+        blocks.leave_all()
         while True:
             try:
                 if candidacy is None:

@@ -23,6 +23,7 @@ from coord_core.client.resources.rejoining import Rejoiner
 from coord_core.client.resources.remote_calls import AsyncRemoteMember, Callbacks, Callee
 from coord_core.client.resources.retries import ADVICE_AT_END, OUTAGE_ERRORS, Retries
 from coord_core.client.resources.watch import AsyncWatch
+from coord_core.client.runtime import blocks
 from coord_core.client.runtime.nested_calls import announce
 from coord_core.client.session.effects import SessionState
 from coord_core.errors import (
@@ -307,6 +308,7 @@ class AsyncJoinedMember:
             self._stop_membership()
 
     async def _follow_group(self) -> None:
+        blocks.leave_all()
         error = await self._acknowledge_notifications()
         while (rejoiner := self._rejoiner) is not None:
             self._stop_calls()
@@ -600,6 +602,7 @@ class AsyncDistributedMembershipGroup(Handle):
             self._watch = self._dispatching = None
 
     async def _dispatch(self, watch: AsyncWatch[GroupChange]) -> None:
+        blocks.leave_all()
         try:
             async for change in watch:
                 for what, listener, _ in list(self._listeners.values()):

@@ -4,12 +4,16 @@ from __future__ import annotations  # public signatures have types that only typ
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING
 
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
+from coord_core.client.runtime import callers
+from coord_core.client.runtime.blocks import Block
 from coord_core.client.runtime.work import ThreadJobs
-from coord_core.errors import InvalidRequest, LeadershipLost, LostError, OutcomeUnknown, TimedOut, Unavailable
+from coord_core.client.tricks.forced_gc import collect_while
+from coord_core.errors import InvalidRequest, LeadershipLost, LockLost, LostError, OutcomeUnknown, TimedOut, Unavailable
 from coord_core.types import Epoch
 
 if TYPE_CHECKING:
@@ -18,6 +22,14 @@ if TYPE_CHECKING:
 
 #: Pause before entering the election again, after a session was lost or no node answered.
 RETRY_DELAY_S = 0.2
+
+
+class LeadershipLockLost(LockLost, LeadershipLost):
+    """A write inside a lost `lead()`.  A handler of either class catches it."""
+
+
+def _write_error(candidacy: AsyncCandidacy, epoch: Epoch) -> LockLost:
+    return LeadershipLockLost(lost_error(candidacy, epoch).message, epoch=epoch)
 
 
 def lost_error(candidacy: AsyncCandidacy, epoch: Epoch) -> LeadershipLost:
@@ -64,6 +76,7 @@ async def wait_until_elected(
                     if is_new or is_late or session.losses != losses:
                         raise
                 election._check_can_enter()
+                election._client.driver().blocks.check()
                 if limit in election._waits:
                     limit.reschedule(deadline)
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -82,20 +95,34 @@ class OneUse:
     def __init__(self) -> None:
         self.is_over = True
 
-    async def lead(self, election: AsyncDistributedLeaderElection, timeout: float | None) -> tuple[AsyncCandidacy, Epoch]:
-        """Enter the election, and wait until this process leads. Raises `InvalidRequest`, and `TimedOut` after `timeout`."""
+    async def lead(
+        self, election: AsyncDistributedLeaderElection, timeout: float | None, body: Block
+    ) -> tuple[AsyncCandidacy, Epoch]:
+        """Wait until this process leads, and open `body`. Raises `InvalidRequest`, and `TimedOut` after `timeout`."""
         if not self.is_over:
             raise InvalidRequest(
                 f"another task or thread uses this leadership of {election.path}: call lead() for each `with` statement"
             )
         self.is_over = False
         try:
+            if timeout is None:
+                await _check_is_outside(election)
             candidacy, epoch = await wait_until_elected(election, timeout)
         except BaseException:
             self.is_over = True
             raise
-        candidacy._has_body = True
+        site = callers.call_site_of(callers.caller())
+        election._client.open_block(body, election.path, epoch, site, partial(_write_error, candidacy, epoch))
+        candidacy._start_body(body, epoch)
         return candidacy, epoch
+
+
+async def _check_is_outside(election: AsyncDistributedLeaderElection) -> None:
+    """Raise `InvalidRequest` if the caller would wait for the end of its own `lead()`."""
+    own_blocks = partial(election._client.driver().blocks.of_caller, election._full_path)
+    await collect_while(lambda: bool(own_blocks()))  # the block may belong to a dropped generator
+    if own_blocks():
+        raise InvalidRequest(f"this thread or task is inside lead() of {election.path}, and would wait for itself: lead only once")
 
 
 class AsyncLeadership:
@@ -106,20 +133,15 @@ class AsyncLeadership:
 
     Made by `AsyncDistributedLeaderElection.lead`. If leadership is lost, the body is
     cancelled before another process can be elected, and leaving the context raises
-    `LeadershipLost`.
+    `LeadershipLost`. A write to coord that the body still makes raises an error that is both
+    `LockLost` and `LeadershipLost`.
     """
 
     def __init__(self, election: AsyncDistributedLeaderElection, timeout: float | None) -> None:
         self._election = election
         self._timeout = timeout
         self._candidacy: AsyncCandidacy | None = None
-        self._guard: asyncio.Task[None] | None = None
         self._epoch = Epoch(0)
-        self._deposed: LostError | None = None
-        self._body: asyncio.Task[object] | None = None
-        # The task's `cancelling()` count on entering the `async with` block. It is not 0 if the task has suppressed earlier
-        # cancellations.
-        self._cancelling = 0
         self._use = OneUse()
 
     @property
@@ -144,14 +166,11 @@ class AsyncLeadership:
             TimedOut: Not elected in time. This process is not a candidate any more.
             CoordError: As `AsyncDistributedLeaderElection.enter` does.
         """
-        candidacy, self._epoch = await self._use.lead(self._election, self._timeout)
-        self._candidacy = candidacy
-        self._deposed = None  # reset this: an earlier `async with` on this object may have lost leadership
-        self._body = asyncio.current_task()
-        assert self._body is not None
-        self._cancelling = self._body.cancelling()
+        body = Block()
+        self._candidacy, self._epoch = await self._use.lead(self._election, self._timeout, body)
+        self._body = body
+        body.cancel_at_loss()
         self._threads = ThreadJobs()
-        self._guard = asyncio.get_running_loop().create_task(self._cancel_body_when_deposed(candidacy))
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -162,26 +181,17 @@ class AsyncLeadership:
                 raised an exception itself.
         """
         assert self._candidacy is not None
-        assert self._guard is not None
-        assert self._body is not None
-        self._guard.cancel()
-        deposed = self._deposed
-        is_lost = error is None and not (self.is_leader_locally() or self._candidacy._was_given_up)
-        if deposed is not None:
-            is_cancelled_by_others = self._body.uncancel() > self._cancelling
-            is_lost = not is_cancelled_by_others and (error is None or kind is asyncio.CancelledError)
+        is_lost = self._body.take_back_cancellation(error)
+        if error is None and not self._candidacy._was_given_up:
+            is_lost = not self.is_leader_locally()
+        self._candidacy._end_body()
         self._use.is_over = True
         lost = lost_error(self._candidacy, self._epoch) if is_lost else None
+        cause = self._candidacy._end_error
         self._threads.leave()
         if error is not None and self._threads.are_running():
             self._candidacy._resign_after_threads(self._threads)
         else:
             await leave(self._candidacy, error)
         if lost is not None:
-            raise lost from deposed
-
-    async def _cancel_body_when_deposed(self, candidacy: AsyncCandidacy) -> None:
-        deposed = await candidacy.wait_deposed()
-        if self._body is not None and not candidacy._was_given_up:
-            self._deposed = deposed
-            self._body.cancel()
+            raise lost from cause

@@ -1,13 +1,14 @@
 """The distributed lock: `AsyncDistributedLock`. `blocking.lock` has the blocking form.
 
-A lock object is a *handle*. Tasks can share it, and each is a holder of its own. A *reentrant* handle can be acquired again while
-it holds the lock, and holds it until it was released as often.
+A lock object is a *handle*. Tasks can share it, and each is a holder of its own. The holder of a *reentrant* lock can acquire it
+again, and holds it until it has released it as often (`runtime.reentry`).
 """
 
 import asyncio
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
+from typing import overload
 
-import msgspec
+from msgspec.structs import replace
 
 from coord_core.client import arguments
 from coord_core.client.arguments import (
@@ -26,6 +27,7 @@ from coord_core.client.forms import finishes
 from coord_core.client.resources.attempt import DONE_SUFFIX, AsyncAttempt, PeriodicRun, Run
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import makes_handle
+from coord_core.client.resources.held_grants import HeldGrant
 from coord_core.client.resources.lock_handle import (
     AsyncGrant,
     AsyncLockHandle,
@@ -36,6 +38,7 @@ from coord_core.client.resources.lock_handle import (
 )
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime import callers
+from coord_core.client.runtime.reentry import Entry, SharedGrant
 from coord_core.errors import CoordError, InvalidRequest, LockLost, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import (
@@ -75,7 +78,8 @@ class AsyncDistributedLock(AsyncLockHandle):
     default).
 
     Made by `AsyncClient.lock`. Several tasks can share an object, and get the lock one after the other.
-    `async with lock as grant:` acquires and releases.
+    `async with lock as grant:` acquires and releases. If the lock is lost, the body is
+    cancelled, and each write to coord inside it raises `LockLost`.
     """
 
     def __init__(
@@ -96,13 +100,22 @@ class AsyncDistributedLock(AsyncLockHandle):
         self._after_parked = check_bool("after_parked", after_parked)
         self._order = sort_key(order)
         self._delay_ms = arguments.closed_ms("lock_delay", lock_delay)
-        # For a reentrant handle: the recursion depth, and the longest quarantine that a release has requested.
-        self._depth = 0
-        self._quarantine_ms = 0
-        # For a reentrant handle: the task or thread that has acquired the lock, as `callers.weak_key_of` returns it.
-        self._first_caller: Hashable = None
-        # For a reentrant handle: the future of the pending acquire, or None.  Its result is True if `cancel` has ended the acquire.
-        self._pending_acquire: asyncio.Future[bool] | None = None
+
+    @overload
+    async def acquire(
+        self, timeout: None = None, *, lock_delay: Seconds | None = None, job: Job | None = None, order: Order | None = None
+    ) -> AsyncGrant: ...
+
+    @overload
+    async def acquire(
+        self,
+        timeout: Seconds | None = None,
+        *,
+        blocking: bool = True,
+        lock_delay: Seconds | None = None,
+        job: Job | None = None,
+        order: Order | None = None,
+    ) -> AsyncGrant | None: ...
 
     @callers.records_caller
     async def acquire(
@@ -123,7 +136,8 @@ class AsyncDistributedLock(AsyncLockHandle):
         If an outage ends a session that holds nothing, the wait goes on in the next one.
 
         Args:
-            timeout: Seconds to wait; 0 does not wait, None waits without limit.
+            timeout: Seconds to wait; 0 does not wait. None: as given to `AsyncClient.lock`, by
+                default without limit.
             blocking: False does not wait, as `timeout=0`.
             lock_delay: Seconds for which nobody gets the lock if this holder ends without
                 releasing it. None: as given to `AsyncClient.lock`.
@@ -132,10 +146,13 @@ class AsyncDistributedLock(AsyncLockHandle):
             order: Sorts the waiters. None: as given to `AsyncClient.lock`.
 
         Returns:
-            The grant, or None if the lock was not acquired: the time passed first, or the job
-            was done already. With `timeout=0` also if this handle holds the lock already.
+            The grant. With a `timeout` or `blocking=False`, None if the lock was not acquired:
+            the time passed first, or the job was done already. With `timeout=0` also if this
+            handle holds the lock already.
 
         Raises:
+            TimedOut: The call has no `timeout`, and that of the handle has passed, or `cancel`
+                has ended the wait. The lock is not held.
             Unavailable: No leader was reached in time. The lock is not held; try again.
             SessionExpired: The session was lost while waiting, with something else that it held.
                 The lock is not held.
@@ -143,82 +160,59 @@ class AsyncDistributedLock(AsyncLockHandle):
                 not held; try again later.
             OutcomeUnknown: The disks are full, and an earlier copy of the request may have been
                 granted. It is withdrawn; the lock is not held.
-            InvalidRequest: The caller already holds the lock through this handle, and would wait
-                for itself. Release it first.
-            LockLost: This reentrant handle has lost the lock. Release it as often as it was
-                acquired, then acquire it again.
+            InvalidRequest: The caller would wait for itself: it holds the lock through this
+                handle, or is inside a `with` block of it. Release it first.
+            LockLost: The caller is inside a `with` block whose lock is lost. Or it has lost this
+                reentrant lock: release it as often as it was acquired, then acquire it again.
             WrongType: The path belongs to a resource of another type.
         """
         delay_ms = self._delay_ms if lock_delay is None else arguments.closed_ms("lock_delay", lock_delay)
-        if self._depth:
-            grant = self.grant
-            if grant is None or not grant._is_held_even_while_closing():
-                raise LockLost(
-                    f"this handle has lost {self.path}: release it as often as it was acquired, then acquire it again",
-                    token=self.token,
-                )
-            if self._client.driver().work.is_stopping:
-                self._client.check_caller_works()
-            self._enter_again()
-            return grant
-        wait_ms = arguments.acquire_wait_ms(timeout, blocking=blocking)
+        wait_ms = self._wait_ms(timeout, blocking=blocking)
         key = self._order if order is None else sort_key(order)
         request = LockAcquire(self._full_path, wait_ms, self._owner, delay_ms, self._fences, self._after_parked, key)
-        return await (self._acquire_reentrant(request, job) if self._reentrant else self._acquire(request, job))
-
-    async def _acquire_reentrant(self, request: LockAcquire, job: Job | None) -> AsyncGrant | None:
-        """Acquire for the tasks that share a reentrant handle: one of them waits for the lock, and the others for its answer."""
-        loop = asyncio.get_running_loop()
-        if self._pending_acquire is not None and request.wait_ms != 0:
-            until_s = None if request.wait_ms is None else loop.time() + request.wait_ms / 1000
-            try:
-                async with asyncio.timeout_at(until_s):
-                    is_cancelled = await self._wait_for_other_acquires()
-            except TimeoutError:
-                is_cancelled = True
-            if is_cancelled:
-                return None
-            if until_s is not None:
-                request = msgspec.structs.replace(request, wait_ms=max(1, int(1000 * (until_s - loop.time()))))
-        answered = grant = None
-        if self._pending_acquire is None and not self._depth:
-            answered = self._pending_acquire = loop.create_future()
-            self._refusal = None
-        try:
-            if not self._depth:
-                grant = await self._acquire(request, job)
-        finally:
-            if answered is not None:
-                self._pending_acquire = None
-                answered.set_result(self._refusal is not None and self._refusal.reason == "cancelled")
-        if grant is not None:
-            self._depth, self._quarantine_ms = 1, 0
-            self._first_caller = callers.weak_key_of(callers.maker(callers.caller()))
-        elif self._depth:  # Another task has acquired the lock meanwhile.
-            self._enter_again()
-            grant = self.grant
+        grant = await (self._acquire_reentrant(request, job) if self._reentrant else self._acquire(request, job))
+        if grant is None:
+            self._check_may_return_none(timeout, blocking=blocking)
         return grant
 
-    def _enter_again(self) -> None:
-        """Count another acquire of a reentrant handle that holds the lock.  Warn if it comes from another thread or task."""
-        self._depth += 1
-        driver = self._core.driver()
-        caller, first = callers.maker(callers.caller()), callers.holder_of(self._first_caller)
-        if caller == first:
-            return
-        if not isinstance(caller, asyncio.Task):
-            driver.habit_warnings.reentrant_handle_is_shared(self.path, "thread")
-            return
-        # Nested code often runs in a task that the holder has started, as with `gather`.
-        if first is not None and not callers.has_ended(first) and first not in callers.inherited_holders():
-            driver.habit_warnings.reentrant_handle_is_shared(self.path, "task")
+    async def _acquire_reentrant(self, request: LockAcquire, job: Job | None) -> AsyncGrant | None:
+        """Enter the grant that the caller has already, or else wait like any other holder."""
+        driver, entry = self._driver_for_acquire(), Entry(self, callers.blocked_job())
+        shared = driver.shared_grants.find(self._full_path, entry)
+        if shared is None:
+            if request.wait_ms is None and driver.shared_grants.is_held_by_thread(self._full_path, entry.job):
+                raise InvalidRequest(
+                    f"another task of this thread holds {self.path}, and a blocking wait would stop it: use the async client"
+                )
+            grant = await self._acquire(request, job, entry)
+            if grant is None:
+                return None
+            shared = SharedGrant(driver.shared_grants, self._full_path, grant.token, grant.session_id, grant.attachment_id)
+        else:
+            driver.blocks.check()
+            grant = self._enter_again(shared, entry)
+        entry.enter(shared)
+        return grant
 
-    async def _wait_for_other_acquires(self) -> bool:
-        """Wait until no other task acquires. Return True if `cancel` was called meanwhile."""
-        while self._pending_acquire is not None:
-            if await asyncio.shield(self._pending_acquire):
-                return True
-        return False
+    def _enter_again(self, shared: SharedGrant, entry: Entry) -> AsyncGrant:
+        if not self._core.believes_held(self.path, shared.token, while_closing=True):
+            raise LockLost(
+                f"this thread or task has lost {self.path}: release it as often as it was acquired, then acquire it again",
+                token=shared.token,
+            )
+        grant = AsyncGrant(
+            self.path, shared.token, shared.session_id, shared.attachment_id, self._core, self._query_holder, self._leave_grant
+        )
+        caller = callers.caller()
+        self._held.add(HeldGrant(entry, callers.maker(caller), grant, None, callers.call_site_of(caller)))
+        return grant
+
+    def _end_work(self, held: HeldGrant) -> None:
+        if isinstance(held.holder, Entry):
+            held.holder.leave()
+            if held.holder.shared.entries:
+                return
+        super()._end_work(held)
 
     @callers.records_caller
     async def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None) -> AsyncGrant | None:
@@ -293,7 +287,7 @@ class AsyncDistributedLock(AsyncLockHandle):
     async def release(self, *, quarantine: Seconds = 0, done_for: Seconds | None = None, wait: bool = True) -> None:
         """Give the lock back; the next waiter gets it at once.
 
-        A reentrant handle gives it back with its last release.
+        A reentrant lock is given back with its last release.
 
         Args:
             quarantine: Seconds for which nobody gets the lock after this release.
@@ -315,15 +309,14 @@ class AsyncDistributedLock(AsyncLockHandle):
         done = None if done_for is None else self._done_marker_path_and_ttl(done_for)
         wait = check_bool("wait", wait)
         quarantine_ms = arguments.closed_ms("quarantine", quarantine)
-        if self._reentrant:
-            quarantine_ms = self._quarantine_ms = max(self._quarantine_ms, quarantine_ms)
-            if self._held:
-                self._held.client.check_process()
-            self._depth = max(0, self._depth - 1)
-            if self._depth:
+        held = self._take_grant()
+        if isinstance(held.holder, Entry):
+            shared = held.holder.shared
+            quarantine_ms = shared.quarantine_ms = max(shared.quarantine_ms, quarantine_ms)
+            if shared.entries:
                 return
         try:
-            await self._release(LockRelease, quarantine_ms, done=done, wait=wait)
+            await self._release(held, LockRelease, quarantine_ms, done=done, wait=wait)
         except LockLost as lost:
             # Find out whether an operator has broken the lock (`break_`). The response to the release reports a break only if
             # another client holds the lock now, so a separate query is needed.
@@ -374,7 +367,7 @@ class AsyncDistributedLock(AsyncLockHandle):
             if error.details.get("field") != "wait":
                 raise
         # The lock is closed, so it has no holder to wait for.  Nobody holds it under this token again.
-        return await self._break(msgspec.structs.replace(operation, waits=False))
+        return await self._break(replace(operation, waits=False))
 
     async def _break(self, operation: LockBreak) -> LockBroken:
         try:

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain, takewhile
 from types import TracebackType
-from typing import Any, NamedTuple, Self, get_args
+from typing import Any, NamedTuple, Self, get_args, overload
 
-import msgspec
+from msgspec.structs import replace
 
 from coord_core.client import arguments
 from coord_core.client.arguments import (
@@ -33,9 +33,12 @@ from coord_core.client.arguments import (
 from coord_core.client.core import Core
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.handle import Handle
+from coord_core.client.resources.held_grants import HeldGrant, HeldGrants
 from coord_core.client.runtime import callers
+from coord_core.client.runtime.blocks import Block
 from coord_core.client.runtime.driver import Driver, Turn
 from coord_core.client.session.session import BY_CLOSE, BY_LEASE, CallId, ClientSession, SessionState
+from coord_core.client.tricks.forced_gc import collect_while
 from coord_core.client.tricks.with_statement import INTERRUPTIONS, Hold, always_released, entering
 from coord_core.errors import (
     CoordError,
@@ -50,7 +53,7 @@ from coord_core.errors import (
     error_from_wire,
 )
 from coord_core.protocol.base import Owner
-from coord_core.protocol.locks import LockBroken, LockParty, LockRelease
+from coord_core.protocol.locks import LockAcquire, LockBroken, LockParty, LockRelease
 from coord_core.protocol.operations import AcquireFor, ReleaseFor
 from coord_core.protocol.read_write import ReadWriteAcquire, ReadWriteParty, ReadWriteRelease
 from coord_core.protocol.results import NotGranted
@@ -71,8 +74,6 @@ type GrantReleaser = Callable[[AsyncGrant, BaseException | None], Awaitable[None
 _GRANT_TYPES = frozenset(get_args(Holding))
 #: Errors of a release which may mean that the lock was lost before.
 RELEASE_ERRORS = (NotHolder, LostError, OutcomeUnknown)
-#: An `acquire` that outlasts its handle's timeout is not logged before this time, because even a free lock takes a moment.
-_IGNORED_TIMEOUT_MS_MIN = 250
 
 
 @dataclass(slots=True, unsafe_hash=True)  # not frozen: it would take four times as long to create
@@ -83,7 +84,7 @@ class AsyncGrant:
             await grant.check()
             print("send this along with every write:", grant.token)
 
-    A grant is a context manager, too, which releases it at the end.
+    A grant is a context manager, too, which works as `async with lock` does.
 
     A process can be suspended and wake up after its lease has ended. `is_held_locally` and
     `check` cannot prevent a late write after that; a store that checks `token` can (see
@@ -107,6 +108,10 @@ class AsyncGrant:
     _ask: HolderQuery = field(repr=False, compare=False)
     #: The handle's function that releases this grant at the end of a `with` block.
     _leave: GrantReleaser | None = field(default=None, repr=False, compare=False)
+    #: The request that was granted.
+    _request: Acquiring | None = field(default=None, init=False, repr=False, compare=False)
+    #: The body of the `with` statement that uses this grant.
+    _block: Block | None = field(default=None, init=False, repr=False, compare=False)
 
     def is_held_locally(self) -> bool:
         """Return whether this process may assume that it still holds the lock.
@@ -144,17 +149,45 @@ class AsyncGrant:
             raise _not_held_error(self.path, self.token)
 
     async def __aenter__(self) -> AsyncGrant:
-        self._start_work(callers.caller())
+        self._start_block(Block(), callers.caller()).cancel_at_loss()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         """Release, as at the end of `async with lock`."""
         if self._leave is not None:
-            await self._leave(self, error)
+            await _end_async_body(self._block, error, partial(self._leave, self))
+
+    def _start_block(self, block: Block, holder: Hashable) -> Block:
+        """The body of `with grant` starts in the task or thread `holder`."""
+        self._open_block(block, callers.CallSite(callers.job_of(holder), None))
+        self._start_work(holder)
+        return block
 
     def _start_work(self, holder: Hashable) -> None:
         """The body of a `with` statement starts: the client's `close` waits for it."""
         self._client.start_work(self.path, self.token, holder)
+
+    def _open_block(self, block: Block, site: callers.CallSite) -> None:
+        """Let the body of a `with` statement end with this grant."""
+        self._end_block()
+        self._block = block
+        if type(self._request) is SemaphoreAcquire:
+            block.permits, block.is_exclusive = self._request.permits, self._request.limit == 1
+        # The error must not refer to the handle: that would keep a dropped task alive.
+        self._client.open_block(
+            block, self.path, self.token, site, partial(_lost_error, self._client, self.path, self.token, self.session_id)
+        )
+        if not self._is_in_session():
+            block.lose()
+
+    def _end_block(self) -> None:
+        """Do not stop the body of the `with` statement any more."""
+        if self._block is not None:
+            self._block.end()
+
+    def _is_in_session(self) -> bool:
+        """Return whether the session has this grant, whatever its lease."""
+        return self._client.driver().session.holds(self._client.url.namespace + self.path, self.token)
 
     def _is_held_even_while_closing(self) -> bool:
         """Like `is_held_locally`, but also true while the client's `close` waits for the work."""
@@ -162,10 +195,7 @@ class AsyncGrant:
 
     def _check_held_locally(self) -> None:
         if not self.is_held_locally():
-            if (broken := self.broken()) is not None:
-                raise broken_error(self.path, self.token, broken.by, broken.reason)
-            why = self._client.why_lost(self.session_id) or "it was released"
-            raise LockLost(f"{self.path} is not held any more: {why}", token=self.token)
+            raise _lost_error(self._client, self.path, self.token, self.session_id)
 
 
 class Job(NamedTuple):
@@ -198,76 +228,6 @@ class Job(NamedTuple):
     queued: tuple[str, int] | None = None
 
 
-class HeldGrant(msgspec.Struct, eq=False):
-    """The grant that a handle holds for one task or thread."""
-
-    #: The task or thread that holds the grant; None for a reentrant handle, which all tasks share.
-    holder: Hashable
-    #: The task that has called `acquire`, if `holder` is only a helper task that runs this call; otherwise the same as `holder`.
-    caller: Hashable
-    grant: AsyncGrant
-    #: Full path of the value that records that the job is done, if the lock was acquired for a job.
-    done_path: str | None
-    site: callers.CallSite
-    #: Whether a `with` statement will release the grant.
-    is_in_statement: bool = False
-
-
-class HeldGrants(dict[Hashable, HeldGrant]):
-    """The grants of one handle, by holder, the latest last.  Change it only with its own methods.
-
-    All lookups take constant time.
-    """
-
-    __slots__ = ("_by_caller", "_by_token", "client")
-
-    def __init__(self, client: Core) -> None:
-        self.client = client
-        # This holds the grants that a helper task acquired on behalf of another task, as happens with `asyncio.gather`. The outer
-        # key is the task that called `acquire`, and the inner key is the helper task.
-        self._by_caller: dict[Hashable, dict[Hashable, HeldGrant]] = {}
-        self._by_token: dict[FencingToken, HeldGrant] = {}
-
-    def add(self, held: HeldGrant) -> None:
-        self[held.holder] = self._by_token[held.grant.token] = held
-        if held.caller is not held.holder:
-            self._by_caller.setdefault(held.caller, {})[held.holder] = held
-
-    def remove(self, held: HeldGrant) -> None:
-        del self[held.holder], self._by_token[held.grant.token]
-        if held.caller is not held.holder:
-            of_caller = self._by_caller[held.caller]
-            del of_caller[held.holder]
-            if not of_caller:
-                del self._by_caller[held.caller]
-
-    def detach(self, held: HeldGrant) -> None:
-        """Detach a grant from its thread, which has started another job.  The lock stays held."""
-        HeldGrants.remove(self, held)
-        held.holder = held.caller = callers.EarlierJob()
-        HeldGrants.add(self, held)
-
-    def latest(self) -> HeldGrant | None:
-        return _latest_grant(self)
-
-    def latest_of_caller(self, caller: Hashable) -> HeldGrant | None:
-        """Return the latest grant that `caller` has acquired, itself or through another task."""
-        found = filter(None, (self.get(caller), _latest_grant(self._by_caller.get(caller, {}))))
-        return max(found, key=lambda held: held.grant.token, default=None)
-
-    def with_grant(self, grant: AsyncGrant) -> HeldGrant | None:
-        held = self._by_token.get(grant.token)
-        return None if held is None or held.grant is not grant else held
-
-
-def _latest_grant(grants: dict[Hashable, HeldGrant]) -> HeldGrant | None:
-    while True:
-        try:
-            return next(reversed(grants.values()), None)
-        except RuntimeError:  # the client's thread has changed the dict while another thread reads a blocking handle's grant
-            continue
-
-
 class AsyncLockHandle(Handle, ABC):
     """Base class of the handles of locks, semaphores and read-write locks.
 
@@ -282,11 +242,11 @@ class AsyncLockHandle(Handle, ABC):
     """
 
     # The grants of a parent process or a closed event loop stay, so that their release raises.  The next acquire drops them
-    # (`_drop_former_grants`).  A reentrant handle must be released first, as after any lost session.
-    _KEPT_FOR_SUCCESSOR = ("_held", "_depth")
+    # (`_drop_former_grants`).
+    _KEPT_FOR_SUCCESSOR = ("_held",)
 
     def __init__(self, client: Core, path: str, owner: Owner, timeout: Seconds | None = None, *, reentrant: bool = False) -> None:
-        """`timeout`: for a `with` statement. `reentrant`: all tasks share the handle's grant."""
+        """`timeout`: for a wait that has none of its own."""
         super().__init__(client, path)
         self._reentrant = check_bool("reentrant", reentrant)
         self._timeout = timeout
@@ -341,8 +301,8 @@ class AsyncLockHandle(Handle, ABC):
     async def cancel(self) -> None:
         """End all calls of `acquire` that wait through this handle, in whichever task.
 
-        They return None. A `with` statement or a decorated function that waits raises `TimedOut`.
-        What this handle holds stays held.
+        Those with a `timeout` of their own return None. The others raise `TimedOut`, as do a
+        `with` statement and a decorated function. What this handle holds stays held.
         """
         self._client.check_loop()
         self._cancellations += 1
@@ -409,17 +369,13 @@ class AsyncLockHandle(Handle, ABC):
             own.grant._client.check_process()
         self._held = self._copy_for(self.path)._held
 
-    def _current_holder_key(self) -> Hashable:
-        """Return the holder key of the current task or thread; None for a reentrant handle."""
-        return None if self._reentrant else callers.caller()
-
     def _held_by_this_task(self) -> HeldGrant | None:
         """Return the grant of the current task, or else that of the task that started it."""
         return self._acquired_by_this_task() or next(self._inherited_grants(), None)
 
     def _acquired_by_this_task(self) -> HeldGrant | None:
         """Return the grant of the current task, or else the latest that was acquired for the same caller."""
-        holder = self._current_holder_key()
+        holder = callers.caller()
         return self._held.get(holder) or self._held.latest_of_caller(callers.maker(holder))
 
     def _is_held_by_this_job(self) -> bool:
@@ -452,33 +408,52 @@ class AsyncLockHandle(Handle, ABC):
             own = None  # this grant belongs to a `with` statement of another job that the same pool thread ran
         return own or next((held for held in others if not held.is_in_statement), None)
 
-    async def _acquire(self, operation: Acquiring, job: Job | None = None) -> AsyncGrant | None:
+    def _wait_ms(self, timeout: Seconds | None, *, blocking: bool) -> int | None:
+        """Return for how long a call of `acquire` waits; None: without limit."""
+        wait_ms = arguments.acquire_wait_ms(timeout, blocking=blocking)
+        return wait_ms if _has_own_timeout(timeout, blocking=blocking) else self._timeout_ms
+
+    def _check_may_return_none(self, timeout: Seconds | None, *, blocking: bool) -> None:
+        """A call of `acquire` got nothing.  Raises `TimedOut` if it has no timeout of its own: its caller expects the lock."""
+        if _has_own_timeout(timeout, blocking=blocking):
+            return
+        refusal = self._refusal
+        if refusal is not None and refusal.reason == "cancelled":
+            raise cancelled_error(self.path)
+        by = None if refusal is None else refusal.holder
+        holder = "" if by is None else f": held by {by.label} (pid {by.pid} on {by.host})"
+        within = "" if self._timeout_ms is None else f" within {self._timeout} s"
+        raise TimedOut(self._core.session._with_refusal(f"{self.path} was not free{within}{holder}"))
+
+    def _driver_for_acquire(self) -> Driver:
+        """Return the driver.  Raises if the caller may not acquire anything."""
         driver = self._client.driver()
         driver.check_loop()
         if driver.work.is_stopping:
             self._client.check_caller_works()
         if self._held.client is not self._core:
             self._drop_former_grants()
-        caller = callers.caller()
-        holder, site = None if self._reentrant else caller, callers.call_site_of(caller)
-        if (self._held or self._acquiring) and not self._can_acquire(holder, site, operation):
-            return None
+        return driver
+
+    async def _acquire(self, operation: Acquiring, job: Job | None = None, entry: Hashable = None) -> AsyncGrant | None:
+        """`entry`: the holder, if the handle is reentrant."""
+        driver, caller = self._driver_for_acquire(), callers.caller()
+        holder, site = caller if entry is None else entry, callers.call_site_of(caller)
+        if self._held or self._acquiring:
+            driver.blocks.check()  # before `_can_acquire` forgets the lost grant of that block
+            if not self._can_acquire(holder, site, operation):
+                return None
+        if operation.wait_ms is None and job is None and self._is_in_own_way(driver, operation):
+            return await self._acquire_in_own_block(driver, operation, entry)
         wanted, done_path = (operation, None) if job is None else self._request_for_job(operation, job)
         # Pass the job's key and not the task itself, so that the session does not keep an unreferenced task alive.
         call, future = driver.submit(wanted, caller=site.job)
-        # Tasks that share a reentrant handle can acquire at the same time.
-        key = call if self._reentrant else holder
-        self._acquiring[key] = call
-        warning = None
+        self._acquiring[holder] = call
         try:
-            if operation.wait_ms is None and self._timeout_ms is not None:
-                delay_s = max(self._timeout_ms, _IGNORED_TIMEOUT_MS_MIN) / 1000
-                warning = driver.loop.call_later(
-                    delay_s, driver.habit_warnings.timeout_is_ignored, self.path, self._timeout_ms / 1000
-                )
             grant = self._grant_of(await future, driver.session)
             if grant is not None:
-                held = HeldGrant(holder, callers.maker(holder), grant, done_path, site)
+                grant._request = operation
+                held = HeldGrant(holder, callers.maker(caller), grant, done_path, site)
                 if self._held:
                     self._forget_lost_grants(held)
                 self._held.add(held)
@@ -487,11 +462,30 @@ class AsyncLockHandle(Handle, ABC):
             driver.withdraw(call, future, self._full_path)
             raise
         except OutcomeUnknown as error:
+            driver.blocks.check()
             raise _lost_while_waiting(error, driver.session.loss) from None
         finally:
-            del self._acquiring[key]
-            if warning is not None:
-                warning.cancel()
+            del self._acquiring[holder]
+
+    def _is_in_own_way(self, driver: Driver, operation: Acquiring) -> bool:
+        """Return whether a wait could end only after a `with` block that the caller is in."""
+        own = driver.blocks.of_caller(self._full_path)
+        if own and type(operation) is SemaphoreAcquire:
+            return sum(block.permits for block in own) + operation.permits > operation.limit
+        return bool(own)
+
+    async def _acquire_in_own_block(self, driver: Driver, operation: Acquiring, entry: Hashable) -> AsyncGrant | None:
+        """Acquire without a wait for the caller's own block.  Raises `InvalidRequest` if that is not possible."""
+        # A second reader gets in unless a writer waits, and `set_limit` may have added permits.
+        if type(operation) is not LockAcquire and (grant := await self._acquire(replace(operation, wait_ms=0))) is not None:
+            return grant
+        await collect_while(lambda: self._is_in_own_way(driver, operation))  # the block may belong to a dropped generator
+        if not self._is_in_own_way(driver, operation):
+            return await self._acquire(operation, None, entry)
+        advice = ", or make all its handles with reentrant=True" if type(operation) is LockAcquire else ""
+        raise InvalidRequest(
+            f"this thread or task is inside a `with` block of {self.path}, and would wait for itself: take it only once{advice}"
+        )
 
     def _forget_lost_grants(self, new: HeldGrant) -> None:
         """Forget grants that were lost with an earlier session, if their task has ended or has acquired `new`.
@@ -506,6 +500,12 @@ class AsyncLockHandle(Handle, ABC):
 
     def _forget_grant(self, held: HeldGrant) -> None:
         self._held.remove(held)
+        block = held.grant._block
+        if block is not None and not (held.is_in_statement and block.is_lost):  # a release does not let a lost body write again
+            block.end()
+        self._end_work(held)
+
+    def _end_work(self, held: HeldGrant) -> None:
         self._core.end_work(self.path, held.grant.token)
 
     def _request_for_job(self, operation: Acquiring, job: Job) -> tuple[Acquiring | AcquireFor, str | None]:
@@ -532,18 +532,8 @@ class AsyncLockHandle(Handle, ABC):
             raise InvalidRequest(f"{self.path} was taken without a job: pass job=Job(done=...) to acquire()", field="done_for")
         return path, done_ms
 
-    async def _release(
-        self,
-        kind: type[LockRelease | SemaphoreRelease | ReadWriteRelease],
-        *fields: Any,
-        done: tuple[str, int] | None = None,
-        wait: bool = True,
-    ) -> None:
-        """Release the grant that the current task can release.
-
-        `kind`: the release operation. `fields`: its other fields, after the path and the fencing token.
-        `done`: see `_done_marker_path_and_ttl`.
-        """
+    def _take_grant(self) -> HeldGrant:
+        """Forget the grant that the current task can release, and return it.  Raises `NotHolder`."""
         self._client.check_loop()
         if self._held and self._held.client is not self._core:
             self._held.client.check_process()
@@ -552,6 +542,21 @@ class AsyncLockHandle(Handle, ABC):
             why = ": a `with` statement of another task or thread holds it, and releases it at its end" if self._held else ""
             raise NotHolder(f"this handle does not hold {self.path}{why}")
         self._forget_grant(held)
+        return held
+
+    async def _release(
+        self,
+        held: HeldGrant,
+        kind: type[LockRelease | SemaphoreRelease | ReadWriteRelease],
+        *fields: Any,
+        done: tuple[str, int] | None = None,
+        wait: bool = True,
+    ) -> None:
+        """Release a grant that `_take_grant` has returned.
+
+        `kind`: the release operation. `fields`: its other fields, after the path and the fencing token.
+        `done`: see `_done_marker_path_and_ttl`.
+        """
         grant = held.grant
         driver = self._core.driver()
         if grant._client is not self._core or driver.session.session_id != grant.session_id:
@@ -597,6 +602,12 @@ class AsyncLockHandle(Handle, ABC):
         An answer after the end of the current lease is useless.
         """
 
+    @overload
+    async def acquire(self, timeout: None = None) -> AsyncGrant: ...
+
+    @overload
+    async def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> AsyncGrant | None: ...
+
     @abstractmethod
     async def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> AsyncGrant | None:
         """Acquire it, waiting in order of arrival. Return None if `timeout` seconds pass first."""
@@ -606,12 +617,15 @@ class AsyncLockHandle(Handle, ABC):
         """Give back what this handle was granted. `wait`: until the cluster has confirmed it."""
 
     async def __aenter__(self) -> AsyncGrant:
-        """Acquire.
+        """Acquire.  If the lock is lost, the body is cancelled.
 
         Raises:
             TimedOut: The handle was made with a `timeout`, which has passed. Nothing is held.
         """
-        return await self._enter(entering(self))
+        hold, block = entering(self), Block()
+        grant = await self._enter(hold, block)
+        block.cancel_at_loss()
+        return grant
 
     @always_released
     async def __aexit__(
@@ -623,22 +637,16 @@ class AsyncLockHandle(Handle, ABC):
             LockLost: The lock was lost while the body ran. Not raised if the body raised an
                 exception itself.
         """
-        await self._leave(hold.result, error)
+        held = hold.result or self._grant_to_release()
+        await _end_async_body(None if held is None else held.grant._block, error, partial(self._leave, hold.result))
 
-    async def _enter(self, hold: Hold) -> AsyncGrant:
+    async def _enter(self, hold: Hold, block: Block) -> AsyncGrant:
         """Acquire for a `with` statement (for both clients)."""
-        grant = await self.acquire(self._timeout)
-        if grant is None:
-            refusal = self._refusal
-            if refusal is not None and refusal.reason == "cancelled":
-                raise cancelled_error(self.path)
-            by = None if refusal is None else refusal.holder
-            holder = "" if by is None else f": held by {by.label} (pid {by.pid} on {by.host})"
-            raise TimedOut(self._core.session._with_refusal(f"{self.path} was not free within {self._timeout} s{holder}"))
-        # The newest grant belongs to this call: either no other task has run since the acquire, or all tasks share one grant.
-        held = hold.result = self._held.latest()
+        grant = await self.acquire()
+        held = hold.result = self._held.with_grant(grant)
         assert held is not None
         held.is_in_statement = hold.exit is not None
+        grant._open_block(block, held.site)
         if held.is_in_statement:
             grant._start_work(callers.caller())
         return grant
@@ -652,6 +660,8 @@ class AsyncLockHandle(Handle, ABC):
             await self._release_at_end(error)
             return
         present = self._grant_held_by(held.holder)
+        if present is None and self._reentrant:  # the body may have released the lock, and acquired it again
+            present = self._held.latest_of_caller(held.caller)
         if present is None:  # The `with` body has already released the lock. Raise, instead of releasing another task's grant.
             raise NotHolder(f"this handle does not hold {self.path}")
         present.is_in_statement = False
@@ -660,6 +670,9 @@ class AsyncLockHandle(Handle, ABC):
             self._client.leave_work(self.path, present.grant.token, callers.caller())
         with callers.ActingFor(present.holder):
             await self._release_at_end(error)
+        # A release can succeed after a loss: if a break has waited for it, or if it is not the last one of a reentrant lock.
+        if error is None and (block := present.grant._block) is not None and block.is_lost:
+            raise block.error()
 
     async def _leave_grant(self, grant: AsyncGrant, error: BaseException | None) -> None:
         """Release `grant` at the end of its own `with` statement."""
@@ -672,6 +685,7 @@ class AsyncLockHandle(Handle, ABC):
 
     async def _release_grant(self, grant: AsyncGrant) -> None:
         """Release `grant`, whichever task has acquired it. Does nothing if it is released already."""
+        grant._end_block()
         held = self._held.with_grant(grant)
         if held is not None:
             held.is_in_statement = False
@@ -684,7 +698,8 @@ class AsyncLockHandle(Handle, ABC):
         except (OutcomeUnknown, LostError) as failure:
             if error is None and not isinstance(failure, OutcomeUnknown):
                 raise
-            logger.warning("releasing %s at the end of the `with` block: %s", self.path, failure)
+            if not (isinstance(error, LockLost) and isinstance(failure, LockLost)):
+                logger.warning("releasing %s at the end of the `with` block: %s", self.path, failure)
 
     def _can_acquire(self, holder: Hashable, site: callers.CallSite, operation: Acquiring) -> bool:
         """Return whether `holder` can acquire something with this handle.
@@ -701,7 +716,7 @@ class AsyncLockHandle(Handle, ABC):
             self._forget_grant(held)
             self._release_if_broken(held.grant.token)
             return True
-        if holder is not None and not callers.is_same_job(held.site, site):
+        if not callers.is_same_job(held.site, site):
             self._held.detach(held)
             return True
         # This handle already holds the resource. A call that does not wait gets "busy", unless it wants only some permits of a
@@ -737,6 +752,37 @@ class AsyncLockHandle(Handle, ABC):
         raise LockLost(f"{self.path} was granted, but the session ended at the same moment")
 
 
+async def _end_async_body(
+    block: Block | None, error: BaseException | None, release: Callable[[BaseException | None], Awaitable[None]]
+) -> None:
+    """Release at the end of `async with`.  Raises `LockLost` if the body was cancelled for a loss.  `error`: its exception."""
+    if block is None:
+        await release(error)
+        return
+    lost = block.error() if block.take_back_cancellation(error) else None
+    try:
+        if block.is_lost:
+            await block.wait_for_threads()
+    finally:
+        block.end()
+        await release(lost or error)
+    if lost is not None:
+        raise lost from error
+
+
+def _has_own_timeout(timeout: Seconds | None, *, blocking: bool) -> bool:
+    """`acquire(True)` has none: that is how programs call a lock of `threading`."""
+    return not blocking or (timeout is not None and timeout is not True)
+
+
+def _lost_error(client: Core, path: str, token: FencingToken, session_id: SessionId) -> LockLost:
+    """Return the error for a grant that is not held any more."""
+    revocation = client.revocation(path, token)
+    if revocation is not None and revocation.broken is not None:
+        return broken_error(path, token, revocation.broken.by, revocation.broken.reason)
+    return LockLost(f"{path} is not held any more: {client.why_lost(session_id) or 'it was released'}", token=token)
+
+
 def broken_error(path: str, token: FencingToken, by: Owner, reason: str) -> LockLost:
     """Return the error for the holder of a lock that an operator has broken."""
     who = by.describe()
@@ -744,7 +790,7 @@ def broken_error(path: str, token: FencingToken, by: Owner, reason: str) -> Lock
 
 
 def cancelled_error(path: str) -> TimedOut:
-    """Return the error for a `with` statement whose wait was ended."""
+    """Return the error for a wait that was ended."""
     return TimedOut(f"the wait for {path} was ended by cancel()")
 
 

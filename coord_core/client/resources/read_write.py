@@ -4,14 +4,15 @@ The lock makes handles, with `read` and `write`. Each task that uses one is a re
 """
 
 from collections.abc import Hashable
+from typing import overload
 
-from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_limit
 from coord_core.client.core import Core
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle, makes_handle
-from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, HeldGrant, HeldGrants, dismissed_error
+from coord_core.client.resources.held_grants import HeldGrant, HeldGrants
+from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, dismissed_error
 from coord_core.client.runtime import callers
 from coord_core.client.tricks.forced_gc import collect_while
 from coord_core.errors import InvalidRequest
@@ -118,6 +119,12 @@ class AsyncReadWriteHandle(AsyncLockHandle):
         self.writes = writes
         self._held = _ReadWriteGrants(self._core, self._full_path, writes=writes)
 
+    @overload
+    async def acquire(self, timeout: None = None) -> AsyncGrant: ...
+
+    @overload
+    async def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> AsyncGrant | None: ...
+
     @callers.records_caller
     async def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> AsyncGrant | None:
         """Take the lock, waiting for it in order of arrival.
@@ -136,10 +143,14 @@ class AsyncReadWriteHandle(AsyncLockHandle):
                 the lock first. If another task will release it, pass a `timeout`.
             CoordError: As `AsyncDistributedLock.acquire` does.
         """
-        wait_ms = arguments.acquire_wait_ms(timeout, blocking=blocking)
+        wait_ms = self._wait_ms(timeout, blocking=blocking)
         if wait_ms is None and self._waits_for_itself():
+            self._client.driver().blocks.check()
             await self._check_waits_for_others()
-        return await self._acquire(ReadWriteAcquire(self._full_path, wait_ms, self._owner, self.writes))
+        grant = await self._acquire(ReadWriteAcquire(self._full_path, wait_ms, self._owner, self.writes))
+        if grant is None:
+            self._check_may_return_none(timeout, blocking=blocking)
+        return grant
 
     @callers.records_caller
     async def try_acquire(self, timeout: Seconds = 0) -> AsyncGrant | None:
@@ -162,7 +173,8 @@ class AsyncReadWriteHandle(AsyncLockHandle):
             OutcomeUnknown: The release was not confirmed in time. The client keeps sending it;
                 do not repeat it.
         """
-        await self._release(ReadWriteRelease, wait=check_bool("wait", wait))
+        wait = check_bool("wait", wait)
+        await self._release(self._take_grant(), ReadWriteRelease, wait=wait)
 
     async def _check_waits_for_others(self) -> None:
         """Raise `InvalidRequest` if the caller would wait for ever for a lock that it holds itself.

@@ -20,6 +20,7 @@ from coord_core.client.forms import undone_by
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.handle import Handle
 from coord_core.client.resources.retries import Retries
+from coord_core.client.runtime import blocks
 from coord_core.client.runtime.driver import Driver
 from coord_core.client.runtime.nested_calls import Activity, Wait
 from coord_core.client.runtime.running import CANCELLED, CallOutcome, cut, encode_arguments, result_of, run
@@ -335,6 +336,7 @@ class Callee:
         # Each callback runs with the context variables of `join`. It must not inherit those of another callback that happens to
         # trigger its start.
         self._context = contextvars.copy_context()
+        self._context.run(blocks.leave_all)
         self._serving = asyncio.get_running_loop().create_task(self._serve_calls())
 
     def stop(self) -> None:

@@ -4,8 +4,8 @@ As with locks, a semaphore object is a handle, and each task that uses it is a h
 """
 
 from collections.abc import Sequence
+from typing import overload
 
-from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Order, Seconds, check_bool, check_int, check_limit, sort_key, warn_if_truncated
 from coord_core.client.core import Core
 from coord_core.client.forms import finishes
@@ -65,6 +65,22 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         self.limit = check_int("limit", limit)
         self.permits = check_int("permits", permits)
 
+    @overload
+    async def acquire(
+        self, timeout: None = None, *, permits: IntLike | None = None, job: Job | None = None, order: Order | None = None
+    ) -> AsyncGrant: ...
+
+    @overload
+    async def acquire(
+        self,
+        timeout: Seconds | None = None,
+        *,
+        blocking: bool = True,
+        permits: IntLike | None = None,
+        job: Job | None = None,
+        order: Order | None = None,
+    ) -> AsyncGrant | None: ...
+
     @callers.records_caller
     async def acquire(
         self,
@@ -80,7 +96,8 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         A waiter that wants many permits is not overtaken by others that want fewer.
 
         Args:
-            timeout: Seconds to wait; 0 does not wait, None waits without limit.
+            timeout: Seconds to wait; 0 does not wait. None: as given to `AsyncClient.semaphore`,
+                by default without limit.
             blocking: False does not wait, as `timeout=0`.
             permits: How many permits to take. None: as given to `AsyncClient.semaphore`.
             job: Take them for a job that must be done only once (see `Job`). Requires
@@ -88,16 +105,19 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
             order: Sorts the waiters. None: as given to `AsyncClient.semaphore`.
 
         Returns:
-            The grant, or None if no permits are held: the time passed first, or the job was
-            done already.
+            The grant. With a `timeout` or `blocking=False`, None if no permits are held: the
+            time passed first, or the job was done already.
 
         Raises:
             CoordError: As `AsyncDistributedLock.acquire` does.
         """
         wanted = self.permits if permits is None else check_int("permits", permits)
-        wait_ms = arguments.acquire_wait_ms(timeout, blocking=blocking)
+        wait_ms = self._wait_ms(timeout, blocking=blocking)
         terms = (wanted, self.limit, self._after_parked, self._adjust, self._order if order is None else sort_key(order))
-        return await self._acquire(SemaphoreAcquire(self._full_path, wait_ms, self._owner, *terms), job)
+        grant = await self._acquire(SemaphoreAcquire(self._full_path, wait_ms, self._owner, *terms), job)
+        if grant is None:
+            self._check_may_return_none(timeout, blocking=blocking)
+        return grant
 
     @callers.records_caller
     async def try_acquire(self, timeout: Seconds = 0, *, job: Job | None = None) -> AsyncGrant | None:
@@ -122,7 +142,8 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
                 do not repeat it.
         """
         done = None if done_for is None else self._done_marker_path_and_ttl(done_for)
-        await self._release(SemaphoreRelease, done=done, wait=check_bool("wait", wait))
+        wait = check_bool("wait", wait)
+        await self._release(self._take_grant(), SemaphoreRelease, done=done, wait=wait)
 
     async def set_limit(self, limit: IntLike | None) -> None:
         """Set the number of permits for all clients, until it is set again.

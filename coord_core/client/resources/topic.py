@@ -55,6 +55,7 @@ from coord_core.client.resources.topic_data import (
     parse_start,
 )
 from coord_core.client.resources.topic_data import TopicListed as TopicListed
+from coord_core.client.runtime import blocks
 from coord_core.client.runtime.driver import Driver
 from coord_core.client.runtime.nested_calls import announce
 from coord_core.errors import CoordError, DiskFull, InvalidRequest, NotFound, SessionClosed, UnsupportedVersion
@@ -399,6 +400,7 @@ class AsyncDistributedTopic(Handle):
         return consumer.aclose
 
     async def _run_listener(self, consumer: Consumer[TopicMessage], listener: Listener[TopicMessage], group: str | None) -> None:
+        blocks.leave_all()
         call = partial(call_listener, self._client.callbacks, listener)
         failed = None if group is None else FailedMessages(self.path, group)
         try:

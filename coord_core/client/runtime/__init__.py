@@ -9,4 +9,5 @@
 - `nested_calls`: keeps the calls that these functions make from waiting for them.
 - `registrations`: lists the listeners and members, to warn when a fork or the end of the event loop leaves them behind.
 - `work`: tracks the code that runs under the client's locks and leaderships, so that `close` can wait for it.
+- `blocks`: stops the body of a `with` statement whose lock or leadership is lost.  `reentry`: who may enter a reentrant lock.
 """

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import msgspec
 
+from coord_core.client.runtime.reentry import Stamp
 from coord_core.client.tricks import frames
 from coord_core.client.tricks.coroutines import CoroutineFunctions
 from coord_core.client.tricks.frames import Stack
@@ -67,6 +68,8 @@ def records_caller[F: Callable[..., Coroutine[Any, Any, object]]](method: F) -> 
         elif (reference := weakref.ref(task)) is not _calling_task.get() and not _recording_methods.is_run_by(task):
             _calling_task.set(reference)
             _record_holder(reference)
+        if handle._reentrant and _blocked_caller.get() is None and not _recording_methods.is_run_by(task):
+            Stamp(task)
         return method(handle, *args, **kwargs)
 
     _recording_methods.add(method)
@@ -113,6 +116,8 @@ def context_of_caller(*, acquires: bool = False) -> contextvars.Context:
     """
     holder = thread()
     stack = _record_job(holder) if acquires and type(holder) is tuple else None
+    if acquires:
+        Stamp(None if asyncio._get_running_loop() is None else asyncio.current_task())
     context = contextvars.copy_context()
     context.run(_blocked_caller.set, holder)
     if acquires:
@@ -187,6 +192,17 @@ def job_of(holder: Hashable) -> Hashable:
     """
     job = _current_job.get()
     return job if job[0] is not None and job[0] == holder else weak_key_of(holder)
+
+
+def has_job_ended(job: Hashable) -> bool:
+    """Return whether `job`, a result of `job_of`, was a job of a `ThreadPoolExecutor` that has returned."""
+    return type(job) is tuple and isinstance(job[1], weakref.ref) and job[1]() is None
+
+
+def blocked_job() -> Hashable:
+    """Return the job of the thread or greenlet that waits for the current call of a blocking client; None if there is none."""
+    waiting = _blocked_caller.get()
+    return None if waiting is None else job_of(waiting)
 
 
 def call_site_of(holder: Hashable) -> CallSite:

@@ -12,9 +12,10 @@ from _thread import get_ident
 from collections.abc import Callable, Hashable
 from typing import Any
 
-from coord_core.client.lock_habits import HabitWarnings
 from coord_core.client.runtime.address_resolver import AddressResolver
+from coord_core.client.runtime.blocks import ALLOWED, Block, OpenBlocks
 from coord_core.client.runtime.connector import Connector
+from coord_core.client.runtime.reentry import SharedGrants
 from coord_core.client.runtime.shared_lease import SharedLeaseDeadline
 from coord_core.client.runtime.tls import NodeTls
 from coord_core.client.runtime.work import RunningWork
@@ -30,7 +31,7 @@ from coord_core.client.session.session import (
 )
 from coord_core.client.session.subscriptions import Delivery, SubscriptionEnded
 from coord_core.client.tricks.forced_gc import PeriodicCollector
-from coord_core.errors import CoordError, InvalidRequest, SessionExpired
+from coord_core.errors import CoordError, InvalidRequest, LostError, SessionExpired
 from coord_core.protocol.elections import ElectionResign, Entered
 from coord_core.protocol.groups import GroupLeave
 from coord_core.protocol.jobs import AllGranted
@@ -93,7 +94,10 @@ def asyncio_loop() -> asyncio.AbstractEventLoop:
 class Driver:
     """Drives one `ClientSession` on the running loop.  Everything here happens on that loop's thread."""
 
-    def __init__(self, config: SessionConfig, tls: NodeTls | None, lease: Lease | None, resolver: AddressResolver) -> None:
+    def __init__(
+        self, config: SessionConfig, tls: NodeTls | None, lease: Lease | None, resolver: AddressResolver, scope: Hashable = None
+    ) -> None:
+        """`scope`: see `OpenBlocks`."""
         #: The event loop on which everything here happens, and the thread that runs it.
         self.loop = asyncio_loop()
         self.thread = get_ident()
@@ -108,7 +112,8 @@ class Driver:
         #: Callbacks that run when a lock or a leadership of this process is revoked.
         self.on_revocation: list[Callable[[Revocation], object]] = []
         self.work = RunningWork()
-        self.habit_warnings = HabitWarnings()
+        self.blocks = OpenBlocks(self.session, scope, self.refresh_lease)
+        self.shared_grants = SharedGrants(self.session)
         self.connector = Connector(self.session, resolver, tls, self.flush, self._wake_waiters)
         #: This future is done when the session has nothing more to do after `close`.
         self.finished: asyncio.Future[None] = self.loop.create_future()
@@ -118,6 +123,8 @@ class Driver:
         #: This future is completed, and replaced, after every flush that changed the state or failed to reach a node.
         self.progress: asyncio.Future[None] = self.loop.create_future()
         self._futures: dict[CallId, asyncio.Future[Any]] = {}
+        # The writes that have no outcome yet and were made inside `with` blocks, with these blocks.
+        self._writes_in_blocks: dict[CallId, tuple[Block, ...]] = {}
         # Grants and similar results that arrived in the same loop iteration in which their caller was cancelled. They must be
         # released.
         self._unclaimed: dict[CallId, Outcome] = {}
@@ -191,8 +198,14 @@ class Driver:
         caller: Hashable | None = None,
         within: tuple[int, ...] = (),
     ) -> tuple[CallId, asyncio.Future[Any]]:
-        """`call`, for callers that call `check_loop` before, and handle a cancellation. The arguments are those of `Request`."""
+        """`call`, for callers that call `check_loop` before, and handle a cancellation. The arguments are those of `Request`.
+
+        Raises `LockLost` for a write inside a lost `with` block.
+        """
+        blocks = () if type(operation) in ALLOWED else self.blocks.check()
         call = self.session.call(operation, None, order=order, can_wait=can_wait, caller=caller, within=within)
+        if blocks:
+            self._writes_in_blocks[call] = blocks
         future = self._futures[call] = self.loop.create_future()
         self._flush_soon()
         return call, future
@@ -209,6 +222,8 @@ class Driver:
     def start(self, command: Command, *, timeout_ms: int | None = None) -> tuple[CallId, asyncio.Future[Any]]:
         """Submit a command that `cancel` can end, so that it is not sent again."""
         self.check_loop()
+        if type(command) not in ALLOWED:
+            self.blocks.check()
         call = self.session.command(command, None, timeout_ms=timeout_ms)
         return self._doubt_if_cancelled(call, self._create_future(call))
 
@@ -352,6 +367,8 @@ class Driver:
             connector.outage_log.stopped(effects.stopped_by)
         if effects.connect_to is not None:
             connector.connect(effects.connect_to)
+        if effects.states or effects.revocations:
+            self._stop_lost_blocks(effects)
         # Resolve futures before the encoding, which takes longer: an exception from a signal handler there must not lose outcomes.
         if effects.resolved:
             self._resolve_futures(effects.resolved)
@@ -372,8 +389,25 @@ class Driver:
         else:
             self._arm_timer()
 
+    def _stop_lost_blocks(self, effects: ClientEffects) -> None:
+        if any(change.state in (SessionState.LOST, SessionState.CLOSED) for change in effects.states):
+            self.blocks.on_session_end()
+            self.shared_grants.drop_abandoned()
+        for revocation in effects.revocations:
+            self.blocks.on_revocation(revocation)
+        if effects.revocations:
+            self.fail_lost_writes()
+
+    def fail_lost_writes(self) -> None:
+        """Fail the writes of lost blocks that were not sent yet.  The end of a session does that by itself."""
+        for call, blocks in self._writes_in_blocks.items():
+            if (lost := self.blocks.first_lost(blocks)) is not None:
+                self.session.fail_if_unsent(call, lost.error())
+                self._flush_soon()
+
     def _resolve_futures(self, resolved: list[tuple[CallId, Outcome]]) -> None:
         for call, outcome in resolved:
+            blocks = self._writes_in_blocks.pop(call, ())
             future = self._futures.pop(call, None)
             if future is None:
                 continue
@@ -383,7 +417,8 @@ class Driver:
                 if isinstance(outcome, Claimed | AllGranted) or _release_for("", outcome) is not None:
                     self._unclaimed[call] = outcome
             elif isinstance(outcome, CoordError):
-                future.set_exception(outcome)
+                lost = self.blocks.first_lost(blocks) if isinstance(outcome, LostError) else None
+                future.set_exception(outcome if lost is None else lost.error())
             else:
                 future.set_result(outcome)
 

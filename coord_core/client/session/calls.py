@@ -312,11 +312,15 @@ class Calls:
 
     def fail_unsent(self, error: CoordError) -> None:
         """All nodes refuse this client: fail the calls that were never sent, with the reason."""
-        for request in list(self._open.values()):
-            if not request.sends:
-                self._remove_from_queue(request)
-                self._complete_request(request, type(error)(error.message, **error.details))
-                self._start_next_in_order(request)
+        for call in list(self._open):
+            self.fail_if_unsent(call, type(error)(error.message, **error.details))
+
+    def fail_if_unsent(self, call: CallId, error: CoordError) -> None:
+        request = self._open.get(call)
+        if request is not None and not request.sends:
+            self._remove_from_queue(request)
+            self._complete_request(request, error)
+            self._start_next_in_order(request)
 
     def end_waiting(self, error: LostError, *, withdraw: bool) -> None:
         """Fail the calls that wait for other clients, because the session will be closed.  `withdraw`: leave the queues now."""

@@ -304,6 +304,10 @@ class ClientSession:
         """The caller of a write has left, and the write goes on: let later reads wait for it."""
         self._calls.doubt(call)
 
+    def fail_if_unsent(self, call: CallId, error: CoordError) -> None:
+        """End a call with `error`, unless it was sent already."""
+        self._calls.fail_if_unsent(call, error)
+
     def set_attended(self, call: CallId, *, is_attended: bool) -> None:
         """Record whether a caller waits for a call.  If many calls are open, those without a caller are recalled."""
         self._calls.set_attended(call, is_attended=is_attended)

@@ -36,10 +36,18 @@ class Party:
     async def _serve_calls(self) -> None:
         """Make the calls in one task, or one thread."""
         if isinstance(self._shell, AsyncShell):
-            while call := await self._calls.get():
-                await call()
+            try:
+                await self._serve_calls_in_task()
+            except asyncio.CancelledError:
+                if self.grant is None or self.grant.is_held_locally():
+                    raise
+                await self._serve_calls_in_task()  # a body that goes on after its lock is lost
         else:
             await asyncio.to_thread(self._serve_calls_in_thread, asyncio.get_running_loop())
+
+    async def _serve_calls_in_task(self) -> None:
+        while call := await self._calls.get():
+            await call()
 
     def _serve_calls_in_thread(self, loop: asyncio.AbstractEventLoop) -> None:
         while call := asyncio.run_coroutine_threadsafe(self._calls.get(), loop).result(TIMEOUT_S):

@@ -30,7 +30,7 @@ class Topic:
     def driver(self) -> Driver:
         session = SimpleNamespace(attachment_id=self.attachment_id, over=None)
         methods = {"check_loop": lambda: None, "is_leased": lambda: True, "run_soon": lambda job: None}
-        return cast(Driver, SimpleNamespace(session=session, **methods))
+        return cast(Driver, SimpleNamespace(session=session, blocks=SimpleNamespace(check=lambda: ()), **methods))
 
     async def locate(self, start: int, ago_ms: int | None) -> Position:
         return Position(self.number, 0)

@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 from unittest import mock
@@ -61,14 +61,15 @@ async def test_waiting_acquire_can_be_cancelled_from_another_thread(fake: FakeCl
     holder, handle = make(client), make(client)
     await shell.go(handle.cancel)
     await shell.go(holder.acquire)
-    waiting = [shell.start(handle.acquire) for _ in range(3)]
+    waiting = [shell.start(handle.acquire, seconds) for seconds in (3600, -1, None)]
     statement = asyncio.ensure_future(shell.inside(handle, lambda grant: pytest.fail("the block ran")))
     await until_async(lambda: len((handle if isinstance(shell, AsyncShell) else handle._inner)._acquiring) == 4)
     await shell.go(handle.cancel)
     async with asyncio.timeout(TIMEOUT_S):
-        assert await asyncio.gather(*waiting) == [None] * 3
-        with pytest.raises(TimeoutError, match=r"^the wait for /a was ended by cancel\(\)$"):
-            await statement
+        assert await asyncio.gather(*waiting[:2]) == [None] * 2
+        for expects_the_lock in (waiting[2], statement):
+            with pytest.raises(TimeoutError, match=r"^the wait for /a was ended by cancel\(\)$"):
+                await expects_the_lock
     await shell.go(holder.cancel)
     assert holder.token is not None
     await shell.go(holder.release)
@@ -81,7 +82,8 @@ async def test_acquire_can_be_cancelled_while_no_node_answers(shell: Shell) -> N
     waiting = shell.start(lock.acquire)
     await until_async(lambda: (lock if isinstance(shell, AsyncShell) else lock._inner)._acquiring)
     await shell.go(lock.cancel)
-    assert await asyncio.wait_for(waiting, TIMEOUT_S) is None
+    with pytest.raises(coord_core.TimedOut, match="ended by cancel"):
+        await asyncio.wait_for(waiting, TIMEOUT_S)
     await shell.close_all()
 
 
@@ -163,7 +165,6 @@ async def test_task_that_waits_for_its_own_lock_logs_a_warning(
     caplog.set_level(logging.WARNING)
     waiting = asyncio.create_task(shell.go_in_turn(first.acquire, second.acquire))
     await until_async(lambda: "waits for the lock /test/a, which it holds itself" in caplog.text)
-    assert "reentrant" not in caplog.text, "tasks that share a reentrant handle do not exclude each other"
     await shell.close_all()
     with pytest.raises(Exception, match="nothing is held"):
         await waiting
@@ -211,32 +212,6 @@ async def test_try_acquire_fails_if_the_handle_holds_the_lock(fake: FakeCluster,
     for again in (lambda: handle.acquire(blocking=False), lambda: handle.acquire(timeout=0), handle.try_acquire):
         await shell.go_in_turn(handle.acquire, asked(again), handle.release)
     assert answers == [None] * 3
-    await shell.close_all()
-
-
-async def test_tasks_that_share_a_reentrant_handle_get_no_error(fake: FakeCluster, shell: Shell) -> None:
-    """They hold the lock together, whichever comes first, also if they start at the same moment."""
-    client = shell.connect(fake.addresses)
-    shared, other = client.lock("/a", reentrant=True), client.lock("/a")
-    calls = (shared.acquire, shared.try_acquire, partial(shared.acquire, TIMEOUT_S), shared.try_acquire, shared.acquire)
-    grants = await asyncio.gather(*(shell.start(call) for call in calls))
-    assert len({grant.token for grant in grants}) == 1
-    for _ in calls:
-        assert await shell.go(other.try_acquire) is None
-        await shell.go(shared.release)
-    await shell.go(other.acquire)
-    assert await asyncio.gather(*(shell.start(shared.acquire, 0.1) for _ in range(3))) == [None] * 3
-    waiting = [shell.start(shared.acquire, seconds) for seconds in (0.1, None, 3600)]
-    assert await waiting[0] is None
-    if isinstance(shell, SyncShell):  # `cancel` must not overtake the two threads
-        await until_async(lambda: sum(call._started for call in client._client._runner.thread()._waiting.copy()) == 2)
-    assert await shell.go(shared.try_acquire) is None
-    await shell.go(shared.cancel)
-    assert await asyncio.gather(*waiting[1:]) == [None] * 2
-    waiting = [shell.start(shared.acquire, seconds) for seconds in (0.1, None, 3600)]
-    assert await waiting[0] is None
-    await shell.go(other.release)
-    assert len({grant.token for grant in await asyncio.gather(*waiting[1:])}) == 1
     await shell.close_all()
 
 
@@ -302,9 +277,10 @@ async def test_task_that_lost_the_lock_does_not_release_the_next_holders_grant(f
 
     async def first() -> None:
         async with lock:
-            await operator.end_session(client.session.session_id, force=True)
-            fake.change_leader()
-            await until_async(lambda: not lock.is_held_locally())
+            with suppress(asyncio.CancelledError):
+                await operator.end_session(client.session.session_id, force=True)
+                fake.change_leader()
+                await asyncio.Event().wait()
             lost.set()
             await taken.wait()
             assert not lock.is_held_locally()

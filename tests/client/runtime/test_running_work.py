@@ -399,6 +399,7 @@ async def test_lock_stays_held_if_its_holder_acquires_it_again_while_the_client_
     await until_async(lambda: client.session.state is SessionState.CLOSED)
 
 
+@ASYNC_ONLY
 async def test_close_waits_for_all_with_blocks_that_share_a_reentrant_handle(shell: Shell, node: list[str]) -> None:
     """Not for the handle's last release, and not only for the latest statement."""
     client, other = shell.connect(node, "/test?ttl=5m"), shell.connect(node)

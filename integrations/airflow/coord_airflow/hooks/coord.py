@@ -91,8 +91,16 @@ class CoordHook(BaseHook):
         The client stays open until `close`, or until the process ends.
         """
         if self._client is None:
-            self._client = self.open()
+            self._client = self._open_for_task()
         return self._client
+
+    def _open_for_task(self, ttl: Seconds | None = None, label: str = "") -> Client:
+        """Return a new client that refuses writes inside a lost `lock` block of any hook with this connection."""
+        from coord_core.client.for_plugins import share_blocks
+
+        client = self.open(ttl=ttl, label=label)
+        share_blocks(client, self.coord_conn_id)
+        return client
 
     def open(self, *, ttl: Seconds | None = None, label: str = "", detached: Detached | None = None) -> Client:
         """Return a new client with its own session.
@@ -142,11 +150,12 @@ class CoordHook(BaseHook):
         `order`: a number, a date or a time.  Of the waiting tasks that have one, the smallest gets the lock first.
 
         Raises `TimedOut` if the lock was not free in time, and `LockLost` at the end of the block if the lock was lost during
-        the block: then another task may have run at the same time.
+        the block: then another task may have run at the same time.  After a loss, `publish` and the writes of `get_conn()` raise
+        `LockLost` inside the block.
         """
         if (self.coord_conn_id, str(name).strip("/")) in locks_of_task:
             raise InvalidRequest(f"this task would wait for ever for {name}: its section has that lock already", field="name")
-        with self.open(ttl=ttl, label=label or _current_task_label()) as client:
+        with self._open_for_task(ttl, label or _current_task_label()) as client:
             handle = client.lock(name, order=order)
             if one_of("on_busy", on_busy, "wait", "skip") == "skip":
                 grant = self._acquire_or_skip(handle, timeout, label)
@@ -156,8 +165,7 @@ class CoordHook(BaseHook):
             if grant is None:
                 raise TimedOut(f"the lock {name} was not free within {timeout} s")
             self.log.info("took %s, with token %d", escaped(name), grant.token)
-            with contextlib.ExitStack() as leaving:
-                leaving.push(handle)
+            with grant:
                 yield grant
             self.log.info("released %s", escaped(name))
 
