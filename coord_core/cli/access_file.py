@@ -67,7 +67,7 @@ class AccessFile:
                 f"{self._path} is written in a way that this command cannot change: give each name a table of its own, such as "
                 "[shop-worker], with one line for each key",
             )
-        write({**others, self._path: text.encode()})
+        write({**others, self._path: text.encode()}, secret=others)
 
 
 @contextmanager

@@ -55,7 +55,7 @@ class Authority:
         ends = now + timedelta(days=AUTHORITY_DAYS)
         certificate = authority_certificate("coord authority", key.public_key(), key, now - CLOCK_SKEW, ends)
         written = pem_of(certificate), pem_of_key(key), secrets.token_hex(32).encode() + b"\n"
-        write(dict(zip(files, written, strict=True)))
+        write(dict(zip(files, written, strict=True)), secret=[self._key_file, token])
         return files
 
     def issue(self, name: str, hosts: Sequence[str], *, renew: bool = False, for_client: bool = False) -> Certificate:
@@ -83,7 +83,7 @@ class Authority:
             certificate, key = issue(authority, signing, CLIENT_URI if for_client else NODE_URI, name, hosts, ends)
         except ValueError as error:
             raise CommandFailed(Exit.USAGE, str(error)) from None
-        write({key_file: key, file: certificate})
+        write({key_file: key, file: certificate}, secret=[key_file])
         return Certificate(file, hosts, ends, ends_with_authority=ends == authority.not_valid_after_utc)
 
     def _load_certificate_and_key(self) -> tuple[x509.Certificate, SigningKey]:

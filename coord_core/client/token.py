@@ -7,8 +7,7 @@ from typing import NoReturn
 from coord_core.config.model import TOKENS_MAX
 from coord_core.config.secret import PROGRAM_PREFIX
 from coord_core.config.stamps import stamp_of
-from coord_core.config.text_files import Unreadable, read_text
-from coord_core.config.values import access_tokens_in
+from coord_core.config.text_files import Unreadable, read_text, tokens_in
 from coord_core.errors import AuthenticationFailed
 
 logger = logging.getLogger("coord.client")
@@ -89,7 +88,7 @@ def read_tokens(file: str) -> tuple[Token, ...]:
     Raises `AuthenticationFailed` if there is none.
     """
     try:
-        tokens = access_tokens_in(read_text(file))
+        tokens = tokens_in(read_text(file))
     except Unreadable as error:
         raise AuthenticationFailed(f"the token file {file} cannot be read: {error}") from error
     if not tokens:

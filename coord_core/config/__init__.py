@@ -12,7 +12,7 @@ reads the environment or the file.
 - `secret`: the text of a cluster's secret; `derived`: the authority and the tokens that follow from it.
 - `issuing`: makes certificates.
 - `own_address`: finds the node's name and addresses, if all nodes have the same settings.
-- `text_files`: reads text files in UTF-8.
+- `text_files`: reads text files in UTF-8, and the tokens in them.
 - `load`: reads the settings from flags, environment and file.
 - `values`: parses a single value.
 """

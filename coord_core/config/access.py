@@ -19,15 +19,16 @@ The last hash is that of the newest token.  Tokens are long and random, so a fas
 import hashlib
 import json
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 from coord_core.access import ROLES, Rights
-from coord_core.access.entries import EXPIRES_MS_MAX, NAMES_MAX, faults_of
-from coord_core.config.text_files import Unreadable, read_text
+from coord_core.access.entries import EXPIRES_MS_MAX, NAMES_MAX, faults_of, hash_of
+from coord_core.config.text_files import Unreadable, read_protected_text, read_text
+from coord_core.config.validation import EXAMPLE_TOKENS
 from coord_core.errors import InvalidConfig
 from coord_core.protocol.access import AccessEntry
 
@@ -54,13 +55,23 @@ class NamedToken:
 
 def read_access_file(path: Path) -> tuple[NamedToken, ...]:
     """Return the entries of the file.  Raises `InvalidConfig` with all errors."""
-    return parse_access(read_access_text(path), path)
+    return parse_access(_read(path, read_text), path)
 
 
-def read_access_text(path: Path) -> str:
-    """Return the text of the file, for `parse_access`.  Raises `InvalidConfig`."""
+def read_for_node(path: Path) -> tuple[str, tuple[NamedToken, ...]]:
+    """Return the text and the entries of the file.  Also raises `InvalidConfig` if it would let strangers in."""
+    text = _read(path, read_protected_text)
+    entries = parse_access(text, path)
+    examples = {hash_of(each) for word in EXAMPLE_TOKENS for each in (word, word.upper())}
+    if names := [each.rights.name for each in entries if not examples.isdisjoint(each.hashes)]:
+        advice = "revoke it, and make a random one with `coord tokens add`"
+        raise _invalid_config_error([f"access_file {path}: [{name}] has the hash of an example token: {advice}" for name in names])
+    return text, entries
+
+
+def _read(path: Path, read: Callable[[Path], str]) -> str:
     try:
-        return read_text(path)
+        return read(path)
     except Unreadable as error:
         raise _invalid_config_error([f"access_file {path} cannot be read: {error}"]) from error
 

@@ -45,16 +45,11 @@ def strict_verification_error(config: ServerConfig) -> str:
 
 
 def authority_warning(config: ServerConfig) -> str:
-    """Return a warning if a node has no authority for the certificates of nodes, or an access token that it does not need."""
+    """Return a warning if a node has its authority from a secret, and also an access token that it does not need."""
     if config.has_secret and not config.tls.enabled and (config.token or config.token_file):
         where = f"token_file {config.token_file}" if config.token_file else "token"
         return f"{where} gives access to everything, also after a change of the secret: a node with a secret does not need it"
-    if not config.tls.enabled or config.tls.ca is not None:
-        return ""
-    who = "anybody who has the cluster's token" if config.token or config.token_file else "anybody"
-    return (
-        f"tls.ca is missing, so {who} can pose as a node: set it to the certificate of the authority that signs those of your nodes"
-    )
+    return ""
 
 
 def _certificate_names_error(config: ServerConfig) -> str:

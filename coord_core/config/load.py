@@ -7,10 +7,12 @@ The key of a setting is its section and the field's name without `_ms`; the valu
 """
 
 import difflib
+import os
 import re
 import socket
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from operator import attrgetter
 from pathlib import Path
@@ -149,6 +151,8 @@ def read_settings(
             faults.append(str(error))
             is_complete = False
     config = _build_config(_expand_placeholders(given), faults)
+    if config.data_dir is not None and not config.data_dir.is_absolute() and given["data_dir"][0] == f"{path}: data_dir":
+        faults.append(f"{path}: {_relative_data_dir_error(config.data_dir)}")
     if not given and not faults:
         faults.append(
             "there are no settings: name the node's file (--config /etc/coord/coord.toml), or give COORD_SECRET and --nodes "
@@ -159,6 +163,19 @@ def read_settings(
         # missing.
         faults += faults_of(config)
     return config, {key: origin for key, (origin, _) in given.items()}, faults
+
+
+def _relative_data_dir_error(relative: Path) -> str:
+    """A node that is started in another directory would find no data, and could form a second cluster."""
+    under_systemd = f"{os.path.normpath('/' / relative)} under systemd without WorkingDirectory"
+    used = under_systemd
+    with suppress(OSError):  # the current directory was deleted
+        used = f"{os.path.abspath(relative)} if it was started in this directory, and {under_systemd}"
+    tilde = "did not expand the ~, and " if str(relative).startswith("~") else ""
+    return (
+        f"data_dir must be an absolute path, not {str(relative)!r}.  Release 0.9.0 {tilde}used {used}: "
+        "write the path at which the node has its data"
+    )
 
 
 def _settings_from_file(path: Path | None, faults: list[str]) -> Iterator[tuple[str, str, object]]:

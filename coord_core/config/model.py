@@ -9,10 +9,9 @@ from typing import Any
 
 from coord_core.config.own_address import parse_nodes
 from coord_core.config.secret import parse_secrets, secrets_in
-from coord_core.config.text_files import Unreadable, read_text, without_comments
-from coord_core.config.validation import engine_url_error, faults_of, refuse
+from coord_core.config.text_files import Unreadable, read_protected_text, read_text, tokens_in, without_comments
+from coord_core.config.validation import engine_url_error, faults_of, is_example_token, refuse
 from coord_core.config.values import (
-    access_tokens_in,
     parse_duration_ms,
     parse_list,
     parse_number,
@@ -102,7 +101,7 @@ class TlsConfig:
 
     cert: Path | None = option(parse_path, None)
     key: Path | None = option(parse_path, None)
-    #: If set, nodes accept only nodes with a certificate from this authority (mutual TLS).
+    #: Nodes accept only nodes with a certificate from this authority (mutual TLS).  Only an `insecure` node can do without it.
     ca: Path | None = option(parse_path, None)
     #: If the cluster uses a `secret`: additional host names and addresses for the node's certificate, by which browsers, curl or
     #: Prometheus reach the node.
@@ -169,7 +168,7 @@ class ServerConfig:
     access_file: Path | None = option(parse_path, None)
     #: `coord server` also publishes the audit log to this topic of the cluster.  Empty: only to the node's log.
     audit_topic: str = option(parse_text, "")
-    #: Allow other machines to connect without TLS and a token.
+    #: Allow other machines to connect without TLS and a token, and allow TLS without `tls.ca`.
     insecure: bool = option(parse_switch, False)
     raft: RaftTimes = field(default_factory=RaftTimes)
     limits: LimitsConfig = field(default_factory=LimitsConfig)
@@ -243,19 +242,14 @@ class ServerConfig:
     def tokens(self) -> tuple[str, ...]:
         """Return the accepted tokens; this node sends the first one.  Empty if there is no token.
 
-        Raises `InvalidConfig` if their file cannot be read.
+        Raises `InvalidConfig` if their file cannot be used, or if anybody can guess one of them.
         """
         if self.token_file is None:
-            return (self.token,) if self.token else ()
-        try:
-            tokens = access_tokens_in(read_text(self.token_file))
-        except Unreadable as error:
-            fault = f"token_file {self.token_file} cannot be read: {error}"
-            raise InvalidConfig(fault, faults=[fault]) from error
-        if not tokens:  # an empty file must not open the cluster to everybody
-            refuse([f"token_file {self.token_file} is empty"])
-        if len(tokens) > TOKENS_MAX:
-            refuse([f"token_file {self.token_file} has {len(tokens)} lines, but may have {TOKENS_MAX}"])
+            tokens, where = tuple(filter(None, [self.token])), "token"
+        else:
+            tokens, where = _tokens_in_file(self.token_file), f"a token in token_file {self.token_file}"
+        if any(map(is_example_token, tokens)):
+            refuse([f"{where} is an example, which anybody can guess: use a random one, such as `openssl rand -hex 32` prints"])
         return tokens
 
     def secrets(self) -> tuple[str, ...]:
@@ -263,7 +257,7 @@ class ServerConfig:
         if self.secret_file is None:
             return self.secret
         try:
-            return secrets_in(read_text(self.secret_file))
+            return secrets_in(read_protected_text(self.secret_file))
         except Unreadable as error:
             fault = f"secret_file {self.secret_file} cannot be read: {error}"
         except ValueError as error:
@@ -273,3 +267,16 @@ class ServerConfig:
     def validate(self) -> None:
         """Raise `InvalidConfig` with every error in `details["faults"]`, or return."""
         refuse(faults_of(self))
+
+
+def _tokens_in_file(file: Path) -> tuple[str, ...]:
+    try:
+        tokens = tokens_in(read_protected_text(file))
+    except Unreadable as error:
+        fault = f"token_file {file} cannot be read: {error}"
+        raise InvalidConfig(fault, faults=[fault]) from error
+    if not tokens:  # an empty file must not open the cluster to everybody
+        refuse([f"token_file {file} is empty"])
+    if len(tokens) > TOKENS_MAX:
+        refuse([f"token_file {file} has {len(tokens)} lines, but may have {TOKENS_MAX}"])
+    return tokens

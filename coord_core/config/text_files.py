@@ -5,10 +5,17 @@ Rule: a file may hold a token, so neither an error nor an exception that is chai
 
 import os
 import re
+import stat
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from coord_core.text import user_name
+
+#: Random access tokens with fewer characters can be guessed.  `coord tls init` makes 64.
+TOKEN_CHARACTERS_MIN: Final = 16
+#: A whole token, and then a comment.  After shorter words, a `#` can be a part of a passphrase.
+_TOKEN_WITH_COMMENT: Final = re.compile(rf"\S{{{TOKEN_CHARACTERS_MIN},}}\s+#")
 
 
 class Unreadable(ValueError):
@@ -29,6 +36,27 @@ def read_text(path: str | Path) -> str:
     except ValueError as error:  # the path contains a null byte
         raise Unreadable(str(error)) from error
     raise Unreadable("it is not UTF-8 text")
+
+
+def read_protected_text(path: Path) -> str:
+    """Like `read_text`, for a file that decides who may connect to a node."""
+    mode = 0
+    with suppress(OSError, ValueError):  # `read_text` reports these
+        mode = path.stat().st_mode
+    if stat.S_ISREG(mode) and mode & stat.S_IWOTH:
+        raise Unreadable(f"all users can change it, and so give themselves all rights: check it, and run chmod o-w {path}")
+    return read_text(path)
+
+
+def tokens_in(text: str) -> tuple[str, ...]:
+    """Return the tokens or keys in a file's text, one per line.  A line that starts with `#` is a comment.  Raises `Unreadable`."""
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
+    tokens = tuple(line for line in lines if not line.startswith("#"))
+    if lines and not tokens:
+        raise Unreadable("it has only comments, which are lines that start with #: add a line with the token")
+    if any(map(_TOKEN_WITH_COMMENT.match, tokens)):
+        raise Unreadable("it has a comment after a token: move the comment to a line of its own")
+    return tokens
 
 
 def without_comments(text: str) -> str:

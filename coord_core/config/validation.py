@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import fields
 from typing import TYPE_CHECKING, Final
 
+from coord_core.config.text_files import without_comments
 from coord_core.config.values import is_loopback, parse_address
 from coord_core.errors import InvalidConfig
 from coord_core.protocol.base import PATH_BYTES_MAX
@@ -26,6 +27,8 @@ LIFETIME_MS_MIN, LIFETIME_MS_MAX = 3_000, 365 * 86_400_000
 _HOST_PATTERN = re.compile(r"[A-Za-z0-9*_:][A-Za-z0-9_.:-]{0,252}")
 #: URL schemes of the supported shared databases, without a driver suffix.
 ENGINES: Final = ("postgresql", "mysql", "mariadb", "etcd")
+#: Words that manuals and templates have in place of an access token.
+EXAMPLE_TOKENS: Final = frozenset({"token", "secret", "password", "changeme", "change-me", "your-token", "my-token", "api-token"})
 #: Advice in error messages for an initial member of the cluster that starts on an empty directory.
 LOST_FOUNDER: Final = (
     "a founder that has lost its disk must start on an empty directory with --join ADDRESS --replace, without --init"
@@ -50,6 +53,12 @@ def faults_of(config: ServerConfig) -> list[str]:
 def refuse(faults: list[str]) -> None:
     if faults:
         raise InvalidConfig("the configuration has faults:\n" + "\n".join(f"  - {fault}" for fault in faults), faults=faults)
+
+
+def is_example_token(token: str) -> bool:
+    """Return whether a token is a placeholder, such as `<TOKEN>`, or is shortened as in the manual."""
+    text = without_comments(token).strip("\"'<>${}").lower().replace("_", "-")
+    return text in EXAMPLE_TOKENS or bool(re.fullmatch(r"[a-z0-9-]{0,12}\.\.\.", text))
 
 
 def _identity_errors(config: ServerConfig) -> Iterator[str]:
@@ -159,6 +168,11 @@ def _security_errors(config: ServerConfig) -> Iterator[str]:
         yield "secret and secret_file exclude each other"
     if config.has_secret and tls.enabled and tls.ca is None:
         yield "a secret together with tls.cert needs tls.ca, with which the nodes verify each other"
+    elif tls.enabled and tls.ca is None and not config.insecure:
+        yield (
+            "tls.ca is missing, so any client could pose as a node: set it to the certificate of the authority that signs those of "
+            "your nodes, or, in a network that you trust, set insecure"
+        )
     if not config.has_secret and (tls.hosts or tls.lifetime_ms != type(tls)().lifetime_ms):
         yield "tls.hosts and tls.lifetime need a secret: they are for the certificate that the node makes from it"
     if not LIFETIME_MS_MIN <= tls.lifetime_ms <= LIFETIME_MS_MAX:

@@ -47,20 +47,6 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def tokens_in(text: str) -> tuple[str, ...]:
-    """Return the tokens of a token file, one per line.  White space around them is ignored."""
-    return tuple(token for line in text.splitlines() if (token := line.strip()))
-
-
-def access_tokens_in(text: str) -> tuple[str, ...]:
-    """Like `tokens_in`, without comments.
-
-    Any text can be an access token.  So a line is a comment only if its first word is just `#`, and another line has a token.
-    """
-    lines = tokens_in(text)
-    return tuple(line for line in lines if line.split()[0].strip("#")) or lines
-
-
 def is_loopback(host: str) -> bool:
     """Return whether only this machine can connect to a host (an address or a name)."""
     if host == "localhost":

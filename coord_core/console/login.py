@@ -12,6 +12,7 @@ Scripts cannot read the cookie, and browsers send it only with requests that the
 
 import base64
 import hashlib
+import re
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path, PurePosixPath
@@ -54,6 +55,8 @@ class CookieCipher:
         except OSError as error:
             problem = f"the secret file {file} cannot be read: {error.strerror}"
             raise InvalidConfig(problem, faults=[problem]) from error
+        with suppress(UnicodeDecodeError):  # random bytes have no comments
+            secret = re.sub(r"(?m)^[ \t\ufeff]*#.*\n?", "", secret.decode()).strip().encode()
         if len(secret) < _KEY_BYTES_MIN:
             problem = (
                 f"the secret file {file} is too short: write at least {_KEY_BYTES_MIN} random characters (openssl rand -hex 32)"

@@ -242,7 +242,8 @@ def _check_session_of_call(rights: Rights, call: Call, machine: Machine) -> Fail
     A call with another client's session must not get into the log: it would take that client's answer.
     """
     session, attachment = call.session, call.attachment
-    if machine.token_name_of_caller(session, attachment) == rights.name:
+    owner = machine.token_name_of_caller(session, attachment)
+    if owner is not None and _may_use_session_of(rights, owner):
         return None
     if session > machine.index or attachment > machine.index:
         return _NOT_LEADER_ERROR

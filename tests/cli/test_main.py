@@ -279,7 +279,6 @@ def test_config_check_opens_the_configured_files(tmp_path: Path, capsys: pytest.
 @pytest.mark.parametrize(
     ("token", "why"),
     [
-        ("secret", "is an example from the documentation"),
         ("x" * 64, "repeats a single character"),
         ("s3cr3t-s3cr3t", "has fewer than 16 characters"),
         ("0123456789abcdef", ""),
@@ -295,14 +294,14 @@ def test_config_check_warns_of_a_token_that_is_easy_to_guess(
     assert run(["config", "check", "--name", "n1", "--data-dir", "d", "--token-file", str(file)]) == Exit.OK
     said = capsys.readouterr().err
     assert ("warning" in said, why in said) == (bool(why), True)
-    assert token not in said or token == "secret"
+    assert token not in said
 
 
 def test_config_check_warns_of_secrets_that_other_users_can_read(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["tls", "init", "--dir", str(tmp_path)]) == Exit.OK
     assert run(["tls", "node", "n1", "--host", "127.0.0.1", "--dir", str(tmp_path)]) == Exit.OK
     token, key, file = tmp_path / "token", tmp_path / "n1.key", tmp_path / "coord.toml"
-    file.write_text(f'name = "n1"\ndata_dir = "d"\n[tls]\ncert = "{tmp_path}/n1.pem"\nkey = "{key}"\nca = "{tmp_path}/ca.pem"\n')
+    file.write_text(f'name = "n1"\ndata_dir = "/d"\n[tls]\ncert = "{tmp_path}/n1.pem"\nkey = "{key}"\nca = "{tmp_path}/ca.pem"\n')
     words = ["config", "check", "--config", str(file)]
     capsys.readouterr()
     assert run([*words, "--token-file", str(token)]) == Exit.OK
@@ -321,7 +320,7 @@ def test_config_check_warns_of_secrets_that_other_users_can_read(tmp_path: Path,
 def test_config_check_reports_errors_of_settings_and_files_together(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A misspelt key does not hide a missing file, nor a certificate for another host."""
     file = tmp_path / "coord.toml"
-    file.write_text('name = "n1"\ndata_dir = "d"\ninit = true\nfounder = ["n1"]\n[raft]\nheartbeat = "70ms"\n', encoding="utf-8")
+    file.write_text('name = "n1"\ndata_dir = "/d"\ninit = true\nfounder = ["n1"]\n[raft]\nheartbeat = "70ms"\n', encoding="utf-8")
     named = {f"tls.{name}": str(tmp_path / name) for name in ("cert", "key", "ca")}
     words = ["config", "check", "--config", str(file), "--token-file", str(tmp_path / "token")]
     assert run([*words, *(word for key, path in named.items() for word in (f"--{key}", path))]) == Exit.USAGE

@@ -137,3 +137,12 @@ async def test_redirected_secret_is_for_the_owner_only(made, coord, monkeypatch,
         await coord(*words)
     assert file.read_text()
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
+
+
+async def test_new_token_and_renewed_key_are_for_the_owner_only(coord, tmp_path):
+    await coord("tokens", "add", "anna", "--role", "read", "--out", "anna.pem")
+    await coord("tls", "init")
+    await coord("tls", "client", "shop")
+    (tmp_path / "shop.key").chmod(0o644)
+    await coord("tls", "client", "shop", "--renew")
+    assert {stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("anna.pem", "shop.key", "ca.key", "token")} == {0o600}

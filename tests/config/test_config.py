@@ -187,11 +187,11 @@ def test_listening_beyond_this_machine_needs_tls_and_a_token(listen: str) -> Non
     assert f"listen {listen!r} can be reached from other machines without tls.cert and tls.key and token_file" in fault
     assert "listen on 127.0.0.1" in fault
     assert "set insecure" in fault
-    tls = {"tls.cert": "c.pem", "tls.key": "k.pem"}
+    tls = {"tls.cert": "c.pem", "tls.key": "k.pem", "tls.ca": "ca.pem"}
     (fault,) = faults_of(listen=listen, advertise="node1.example:7400", **tls)
     assert "without token_file:" in fault
     good = {**GOOD, "listen": listen, "advertise": "node1.example:7400"}
-    assert load_config(flags={**good, **tls, "token_file": "t"}).tls == TlsConfig(Path("c.pem"), Path("k.pem"))
+    assert load_config(flags={**good, **tls, "token_file": "t"}).tls == TlsConfig(Path("c.pem"), Path("k.pem"), Path("ca.pem"))
     assert load_config(flags={**good, "insecure": "true"}).insecure
 
 
@@ -240,7 +240,7 @@ def test_conflicting_settings_are_reported(flags: dict[str, object], expected: s
 def load_with_hold_version(source: str, version: int, directory: Path) -> ServerConfig:
     in_file = f"hold_version = {version}" if source == "file" else ""
     return load_config(
-        write(directory / "coord.toml", f'name = "n1"\ndata_dir = "data"\n{in_file}'),
+        write(directory / "coord.toml", f'name = "n1"\ndata_dir = "/data"\n{in_file}'),
         environ={"COORD_HOLD_VERSION": str(version)} if source == "environment" else {},
         flags={"hold_version": str(version)} if source == "flag" else {},
     )
@@ -306,7 +306,7 @@ def test_every_option_can_be_set_by_its_key() -> None:
 
 def test_initial_member_that_lost_its_disk_joins_without_changes_to_its_config_file(tmp_path: Path) -> None:
     """`coord server --config FILE --join ADDRESS --replace`."""
-    file = write(tmp_path / "coord.toml", 'name = "n1"\ndata_dir = "d"\ninit = true\nfounders = ["n1", "n2", "n3"]\n')
+    file = write(tmp_path / "coord.toml", 'name = "n1"\ndata_dir = "/d"\ninit = true\nfounders = ["n1", "n2", "n3"]\n')
     config = load_config(file, flags={"join": "h2:7400", "replace": True})
     assert (config.init, config.founders, config.join, config.replace) == (False, (), ("h2:7400",), True)
     with pytest.raises(InvalidConfig, match="init and join exclude each other"):
@@ -316,7 +316,7 @@ def test_initial_member_that_lost_its_disk_joins_without_changes_to_its_config_f
 def test_setting_with_higher_precedence_decides_between_database_and_data_directory(tmp_path: Path) -> None:
     """The file in a container image has a data directory."""
     url = "postgresql://coord@db/coord"
-    file = write(tmp_path / "coord.toml", 'name = "n1"\ndata_dir = "d"\n')
+    file = write(tmp_path / "coord.toml", 'name = "n1"\ndata_dir = "/d"\n')
     assert load_config(file, environ={"COORD_ENGINE": url}).data_dir is None
     assert load_config(file, flags={"engine_file": write(tmp_path / "engine", url)}).data_dir is None
     config = load_config(file, environ={"COORD_ENGINE": url}, flags={"data_dir": "e"})
@@ -334,7 +334,7 @@ def test_one_config_file_with_placeholders_fits_all_nodes(tmp_path: Path, monkey
     file = write(
         tmp_path / "coord.toml",
         'name = "{host}"\nfounders = ["n1", "n2"]\njoin = ["n1:7400", "{name}:7400"]\ndata_dir = "/data/{name}"\n'
-        'token = "{name} of {host}"\nadvertise = "{name}.coord:7400"\n[tls]\ncert = "{name}.pem"\nkey = "{host}.key"\n',
+        'token = "{name} of {host}"\nadvertise = "{name}.coord:7400"\n[tls]\ncert = "{name}.pem"\nkey = "{host}.key"\nca = "ca"\n',
     )
     config = load_config(file)
     assert (config.name, config.founders, config.join) == ("n2", ("n1", "n2"), ("n1:7400", "n2:7400"))

@@ -69,8 +69,8 @@ def test_engine_file_can_have_comments_but_only_one_url(tmp_path):
     ("text", "tokens", "warns"),
     [
         ("# the token of the cluster\n#\n\none\n", ["one"], False),
-        ("#4f!x\ncorrect # horse\n", ["#4f!x", "correct # horse"], True),
-        ("# the only line of this file\n", ["# the only line of this file"], True),
+        ("#4f!x\ncorrect # horse\n", ["correct # horse"], True),
+        ("one#two\n  # indented\n", ["one#two"], False),
     ],
 )
 def test_comment_beside_a_token_is_no_token(tmp_path, text, tokens, warns):

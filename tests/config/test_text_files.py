@@ -44,7 +44,7 @@ REFUSED: dict[str, Callable[[str], bytes]] = {
     "UTF-32": lambda text: text.encode("utf-32"),
     "Latin-1": lambda text: ("# caf\xe9\n" + text).encode("latin-1"),
 }
-SETTINGS = 'name = "n1"\ndata_dir = "d"\n[raft]\nheartbeat = "100ms"\n'
+SETTINGS = 'name = "n1"\ndata_dir = "/d"\n[raft]\nheartbeat = "100ms"\n'
 ACCESS = f'[worker]\nrole = "use"\nhashes = ["{hash_of(KEYS[0])}"]\n'
 
 
@@ -157,6 +157,11 @@ def test_pem_file_in_utf_16_is_refused(tmp_path, setting, encoding):
     file.write_bytes(file.read_text().encode(encoding))
     faults = file_errors(ServerConfig(name="n1", token=KEYS[0], tls=tls))
     assert faults == [f"tls.{setting} {file} cannot be read as PEM: it is not UTF-8 text"]
+
+
+def test_comment_is_no_signing_key(file):
+    file.write_text(f"# the key of the shop, which was changed in January\n{KEYS[0]}\n#{KEYS[1]}\n")
+    assert _signing_keys(file) == KEYS[:1]
 
 
 def test_certificate_may_have_a_comment_in_another_encoding(tmp_path):

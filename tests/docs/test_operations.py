@@ -96,7 +96,8 @@ def test_nodes_with_certificates_from_openssl_form_a_cluster_with_access_control
         addresses = [f"127.0.0.1:{stack.enter_context(reserve('127.0.0.1')).getsockname()[1]}" for _ in range(2)]
         for name, address in zip(("n1", "n2"), addresses, strict=True):
             (tmp_path / f"{name}.toml").write_text(
-                f'name = "{name}"\nlisten = "{address}"\ndata_dir = "{name}"\nfounders = ["n1", "n2"]\njoin = {addresses}\n'
+                f'name = "{name}"\nlisten = "{address}"\ndata_dir = "{tmp_path / name}"\n'
+                f'founders = ["n1", "n2"]\njoin = {addresses}\n'
                 'token_file = "token"\naccess_file = "tokens.toml"\n'
                 f'[tls]\ncert = "{name}.pem"\nkey = "{name}.key"\nca = "ca.pem"\n'
             )

@@ -80,7 +80,7 @@ def add(settings: Settings, /, token_only: bool, **options: Any) -> None:
     expires_ms = round(new.expires.timestamp() * 1000) if isinstance(new.expires, datetime) else 0 if new.expires else None
     url = None if token_only else url_of_programs(settings, cluster.url)
     # The file comes first: a token that cannot be saved must not change the rights of its name.
-    write(new.files)
+    write(new.files, secret=new.files)
     try:
         entry = cluster.change([AddAccess(new.name, (new.hash,), new.role, new.namespaces or None, expires_ms)]).entry
     except BaseException:

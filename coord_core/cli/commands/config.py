@@ -49,8 +49,8 @@ def check(settings: Settings, /, config_file: Path | None, **flags: object) -> N
 
     Exit code 2: there are faults.
 
-    It warns of a weak token, of a token or key file that other users can read, of an access file that they can change, of tokens in
-    it that expire within 14 days, and of TLS without an authority for nodes.
+    It warns of a short token, of a token or key file that other users can read, and of tokens in the access file that expire within
+    14 days.
     """
     from coord_core.config import file_errors, read_settings
 

@@ -132,7 +132,7 @@ def _read_installed_config(file: Path) -> ServerConfig:
     from coord_core.config.validation import refuse
 
     config, origins, faults = read_settings(file)
-    relative = [key for key, path in _given_paths(config, origins).items() if not os.path.isabs(path)]
+    relative = [key for key, path in _given_paths(config, origins).items() if key != "data_dir" and not os.path.isabs(path)]
     faults += [f"{file}: {key} must be an absolute path, because the service starts in another directory" for key in relative]
     refuse(faults + file_errors(config))
     return config
@@ -288,7 +288,7 @@ def _write_config_files(config: ServerConfig, files: Mapping[Path, str]) -> None
             os.chown(config.data_dir, user.pw_uid, user.pw_gid)
     finally:
         os.umask(umask)
-    write({file: text.encode() for file, text in files.items()})
+    write({file: text.encode() for file, text in files.items()}, secret=[file for file in files if file.name in _SECRET_FILES])
     for file in files:
         if file.name in _SECRET_FILES:
             os.chown(file, user.pw_uid, user.pw_gid)

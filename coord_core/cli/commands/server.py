@@ -42,7 +42,7 @@ KEYS: Mapping[str, str] = {
     "token_file": "File with the cluster's access token.  [env: COORD_TOKEN_FILE]",
     "access_file": "File with tokens for clients, each with a role and namespaces.  [default: the cluster's token is for all]",
     "audit_topic": "Also publish the audit log to this topic, such as /audit.  [default: none]",
-    "insecure": "Allow other machines to connect without TLS and an access token.",
+    "insecure": "Allow other machines to connect without TLS and an access token, and allow TLS without --tls.ca.",
     "tls.cert": "Certificate of this node (PEM).",
     "tls.key": "Private key of --tls.cert (PEM).",
     "tls.ca": "Certificate authority that must have signed the certificates of other nodes (PEM).",

@@ -23,7 +23,7 @@ from typing import Literal
 from coord_core.access import CLUSTER_TOKEN, FULL_RIGHTS, LISTED_PROGRAM_TOKEN, Rights, Role
 from coord_core.access.entries import HEX_32, fingerprint, hash_of, show_time
 from coord_core.config import ServerConfig, certificate_error
-from coord_core.config.access import END, NamedToken, hash_of_entries, is_complete, parse_access, read_access_text
+from coord_core.config.access import END, NamedToken, hash_of_entries, is_complete, read_for_node
 from coord_core.config.stamps import ONCE, Stamp, stamp_of
 from coord_core.errors import AuthenticationFailed, InvalidConfig, Unavailable
 from coord_core.protocol.access import BEHIND, IN_CLUSTER, IN_FILE, IN_SETTINGS, AccessEntry, ExpiringTokens, RecordCredentials
@@ -143,8 +143,7 @@ class Credentials:
             self._piped = cluster
         found = Tokens(cluster, {}, "none")
         if config.access_file is not None:
-            text = read_access_text(config.access_file)
-            entries = parse_access(text, config.access_file)
+            text, entries = read_for_node(config.access_file)
             named = {each: entry for entry in entries for each in entry.hashes}
             has_end = END in [line.strip() for line in text.split("\n")]
             found = Tokens(

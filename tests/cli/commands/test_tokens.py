@@ -288,9 +288,7 @@ def test_config_check_warns_about_problems_in_the_access_file(tokens: Tokens) ->
     tokens.add("soon", "--role", "use", "--expires", "13d")
     with tokens.path.open("a") as file:
         file.write(f'[late]\nrole = "use"\nhashes = ["{A}"]\nexpires = 2020-01-31T00:00:00Z\n')
-    tokens.path.chmod(0o666)
-    others, end, soon, late = tokens.warnings()
+    end, soon, late = tokens.warnings()
     assert "does not end with the line '# end'" in end
-    assert f"run chmod o-w {tokens.path}" in others
     assert "the tokens of soon expire on 20" in soon
     assert "the tokens of late expired on 2020-01-31: make a new one with `coord tokens add late" in late

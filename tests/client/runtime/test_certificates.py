@@ -46,7 +46,7 @@ async def test_client_works_whichever_authority_signed_its_own_certificate(
     """The nodes may refuse it.  The client's calls, its bus and its queries to single nodes work anyway."""
     tls = replace(ours.issue("n1"), ca=None) if kind == "without an authority" else ours.issue("n1")
     ports = {"peer_listen": "127.0.0.1:0"} if kind == "two ports" else {}
-    node = await nodes.start("n1", init=True, tls=tls, token="s3cret", **ports)
+    node = await nodes.start("n1", init=True, tls=tls, token="s3cret", insecure=tls.ca is None, **ports)
     await nodes.leader_after_startup()
     certificates = {
         "none": None,

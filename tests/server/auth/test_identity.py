@@ -231,13 +231,5 @@ def test_certificate_that_does_not_name_the_node_is_a_config_error(
         assert code == 2
         assert said in error
     code, error = check("n1", replace(first, ca=None))
-    assert code == 0
-    assert "tls.ca is missing, so anybody who has the cluster's token can pose as a node" in error
-
-
-async def test_tls_without_an_authority_for_nodes_is_logged(
-    nodes: Nodes, cluster_files: ClusterFiles, caplog: pytest.LogCaptureFixture
-) -> None:
-    fields = cluster_files.node("n1", replace(cluster_files.node("n1")["tls"], ca=None))
-    await nodes.start("n1", init=True, founders=("n1", "n2"), **fields)
-    assert "node n1: tls.ca is missing, so anybody who has the cluster's token can pose as a node" in caplog.text
+    assert code == 2
+    assert "tls.ca is missing" in error

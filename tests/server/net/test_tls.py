@@ -283,4 +283,4 @@ async def test_files_that_are_not_certificates_are_reported(nodes: Nodes, tmp_pa
     bad = tmp_path / "bad.pem"
     bad.write_text("nothing")
     with pytest.raises(InvalidConfig, match=r"bad\.pem: not a certificate and its key"):
-        await nodes.start("n1", init=True, tls=TlsConfig(bad, bad))
+        await nodes.start("n1", init=True, tls=TlsConfig(bad, bad, bad))

@@ -261,11 +261,11 @@ def _check_access_token(facts: Facts) -> Iterator[CheckResult]:
     """Do the nodes accept the client's access token, and which rights does it give?"""
     if facts.token_error:
         yield Finding(facts.token_error, "Correct the file, or name another one with --token-file or COORD_TOKEN_FILE")
-    else:
-        refusing = facts.cluster.refusing
-        yield from (Finding(f"{shown_address(report.address)} {OTHER_TOKEN}") for report in refusing)
-        errors = [report.error for report in facts.cluster.nodes if report not in refusing]
-        yield from (Finding(error.message) for error in errors if isinstance(error, AuthenticationFailed))
+        return
+    refusing = facts.cluster.refusing
+    yield from (Finding(f"{shown_address(report.address)} {OTHER_TOKEN}") for report in refusing)
+    errors = [report.error for report in facts.cluster.nodes if report not in refusing]
+    yield from (Finding(error.message) for error in errors if isinstance(error, AuthenticationFailed))
     if not facts.cluster.answered:
         return
     known = facts.cluster.answered[0]

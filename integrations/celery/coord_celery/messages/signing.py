@@ -24,8 +24,8 @@ from coord_celery.config.setting_names import real_name, switch, with_real_names
 from coord_celery.config.settings import Settings
 from coord_core import errors
 from coord_core.client.url import parse_url, split_address
-from coord_core.config.text_files import Unreadable, read_text
-from coord_core.config.values import is_loopback, tokens_in
+from coord_core.config.text_files import Unreadable, read_text, tokens_in
+from coord_core.config.values import is_loopback
 
 logger = logging.getLogger("coord.celery")
 

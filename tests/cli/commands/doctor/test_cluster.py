@@ -75,6 +75,12 @@ async def test_refused_missing_or_unreadable_token_is_reported(nodes: Nodes, tmp
     assert not findings(unreadable, "ports"), "the rest is examined, too"
 
 
+async def test_unreadable_token_is_not_reported_as_accepted(nodes: Nodes, tmp_path: Path) -> None:
+    (node,) = await nodes.cluster("n1")
+    facts = await examined(f"coord://{node.client_address}", token_file=str(tmp_path / "none"))
+    assert (len(findings(facts, "token")), passed_texts(facts, "token")) == (1, [])
+
+
 async def test_role_and_namespaces_of_the_token_are_shown(nodes: Nodes, tmp_path: Path) -> None:
     access = tmp_path / "tokens.toml"
     access.write_text(f'[shop]\nrole = "use"\nhashes = ["{hash_of("t")}"]\nnamespaces = ["/shop"]\n')
