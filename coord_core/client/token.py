@@ -41,9 +41,10 @@ class Token:
         if not self.text:
             ways = "?token_file=FILE in the URL; --token-file or COORD_TOKEN_FILE for commands"
             return f"{node}: {reason}; name a file with it ({ways}), or use the whole URL, with the token before its '@'"
+        if reason == _UNKNOWN_TOKEN_MESSAGES[0] and self.text.startswith(PROGRAM_PREFIX):
+            advice = "correct it, or, if the node has release 0.9.0, use COORD_ADMIN_URL until all nodes are upgraded"
+            return f"{node} refused the token in {self.file or "the client's URL"}: the node does not know it; {advice}"
         copy = _COPY_ADVICE if reason in _UNKNOWN_TOKEN_MESSAGES and not was_valid else ""
-        if copy and self.text.startswith(PROGRAM_PREFIX):
-            copy = ".  A node with release 0.9.0 accepts only COORD_ADMIN_URL: upgrade all nodes before programs get this token"
         if reason in _UNKNOWN_TOKEN_MESSAGES:
             reason = "it was removed from the cluster" if was_valid else "the node does not know it"
         if self.file:

@@ -11,6 +11,7 @@ import pytest
 from coord_core import AsyncClient, Detached
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
+from coord_core.client.token import Token
 from coord_core.client.url import parse_url
 from coord_core.errors import PermissionDenied
 from tests.support.servers import install
@@ -93,6 +94,10 @@ async def test_url_for_programs_is_not_printed_while_a_node_would_refuse_it(made
         monkeypatch.setenv(name, value)
     assert "release 0.9.0 on n1" in await coord("url", code=Exit.CONFLICT)
     assert await coord("url", "--admin") == f"{made['COORD_ADMIN_URL']}\n"
+
+
+def test_refusal_by_an_old_node_says_so_although_a_new_one_has_accepted_the_token():
+    assert "release 0.9.0" in Token("use_abc").refused_by("n1", "the token was refused", was_valid=True)
 
 
 @pytest.mark.parametrize("made", ["own tokens", "stored token", "access file"], indirect=True)
