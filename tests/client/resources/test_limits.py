@@ -395,7 +395,7 @@ async def test_sessions_are_listed_and_can_be_ended(shell: Shell, addresses: Add
 
 
 @ASYNC_ONLY
-async def test_unanswered_try_is_unavailable_and_not_a_busy_lock(
+async def test_if_free_raises_instead_of_skipping_if_the_cluster_does_not_answer(
     shell: AsyncShell, fake: FakeCluster, session_settings: dict[str, int]
 ) -> None:
     """Otherwise every machine would skip the job, and each would believe that another one runs it."""
@@ -407,14 +407,8 @@ async def test_unanswered_try_is_unavailable_and_not_a_busy_lock(
     async def job() -> None:
         pytest.fail("the job has no lock")
 
-    for call in (
-        client.lock("/a").if_free()(job),
-        client.lock("/b").try_acquire,
-        client.semaphore("/c", 2).try_acquire,
-        client.read_write_lock("/d").write().try_acquire,
-    ):
-        with pytest.raises(Unavailable, match="did not answer"):
-            await call()
+    with pytest.raises(Unavailable, match="did not answer"):
+        await client.lock("/a").if_free()(job)()
 
 
 @ASYNC_ONLY

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from coord_core import NotFound, OutcomeUnknown, TimedOut
+from coord_core import NotFound, OutcomeUnknown, TimedOut, Unavailable
 from coord_core.client.session.settings import OPEN_CALLS_BEFORE_RECALL
 from coord_core.protocol.barriers import PARTIES_MAX
 from tests.client.shells import ASYNC_ONLY
@@ -303,4 +303,5 @@ async def test_acquire_without_an_answer_reports_no_permit_and_no_grant(shell, n
     assert await shell.go(client.rate_limiter("/r", 1).acquire, 1, 0) is False
     both = client.read_write_lock("/rw")
     for handle in (client.lock("/l"), client.semaphore("/s", 1), both.read(), both.write()):
-        assert await shell.go(handle.try_acquire) is None
+        with pytest.raises(Unavailable, match="did not answer"):
+            await shell.go(handle.try_acquire)
