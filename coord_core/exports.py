@@ -90,6 +90,8 @@ from coord_core.protocol.barriers import BarrierState as BarrierState
 from coord_core.client.blocking.latch import CountDownLatch as CountDownLatch
 
 # Listings and statuses for operators
+from coord_core.client.resources.listed import ResultList as ResultList
+from coord_core.client.resources.listed import ResultTuple as ResultTuple
 from coord_core.client.operators.listing import LockListing as LockListing
 from coord_core.client.operators.listing import SessionListing as SessionListing
 from coord_core.protocol.locks import ListedLock as ListedLock

@@ -35,6 +35,12 @@ def escaped(text: str) -> str:
     return _UNSAFE_CHARACTERS.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
+def escaped_bytes(data: bytes) -> str:
+    r"""Return bytes as one line from which they can be read back: UTF-8 as text, other bytes as `\xff`, a backslash as `\\`."""
+    text = data.decode(errors="surrogateescape").replace("\\", "\\\\")
+    return _UNSAFE_CHARACTERS.sub(lambda found: repr(found[0].encode(errors="surrogateescape"))[2:-1], text)
+
+
 def escaped_command(command: str) -> str:
     r"""Return a command as one line that means the same to a shell.  Its arguments must be quoted as `shlex` does it.
 

@@ -1,6 +1,5 @@
 """Prints lists in every output format.  Long ones come page by page, so that the memory does not grow with a million locks."""
 
-import json
 import shlex
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
@@ -10,7 +9,7 @@ import click
 
 from coord_core.cli.client import client_of, run
 from coord_core.cli.durations import duration_for_scripts, show_duration
-from coord_core.cli.output import console, write_json, write_json_list, write_lines, write_plain
+from coord_core.cli.output import JsonListWriter, console, write_json, write_lines, write_plain
 from coord_core.cli.settings import Settings
 from coord_core.text import escaped, escaped_command
 
@@ -43,21 +42,19 @@ def write_rows(settings: Settings, key: str, rows: Sequence[Row], columns: Colum
 
 
 class RowPrinter:
-    """Prints one list.  A JSON document is printed at the end, and complete; the other formats print each page at once."""
+    """Prints one list.  Each page is printed at once.  A later page can have further columns."""
 
     def __init__(self, settings: Settings, key: str, columns: Columns) -> None:
         self._settings = settings
-        self._key = key
         self._columns = columns
-        # The rows encoded as JSON so far, if the output is one JSON document.
-        self._encoded: list[str] = []
+        self._json = JsonListWriter(key)
         # The column widths of the table.  They never shrink from one page to the next.
         self._widths: list[int] = []
 
     def page(self, rows: Sequence[Row]) -> None:
         output = self._settings.output
         if output == "json":
-            self._encoded += map(json.dumps, rows)
+            self._json.add(rows)
         elif output == "jsonl":
             for row in rows:
                 write_json(row)
@@ -68,7 +65,7 @@ class RowPrinter:
 
     def end(self, **more: object) -> None:
         if self._settings.output == "json":
-            write_json_list(self._key, self._encoded, more)
+            self._json.end(more)
 
     def _cells(self, row: Row, show: Callable[[float], str]) -> list[object]:
         """Return the values of the columns.  `show` formats the seconds of a `timedelta`."""
@@ -81,7 +78,7 @@ class RowPrinter:
         from rich.text import Text
 
         lines = [["" if cell is None else escaped(str(cell)) for cell in self._cells(row, show_duration)] for row in rows]
-        is_first = not self._widths
+        is_first = len(self._widths) != len(self._columns)
         if is_first:
             lines.insert(0, [name.upper() for name in self._columns])
             self._widths = [0] * len(self._columns)

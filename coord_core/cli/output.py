@@ -29,11 +29,23 @@ def write_json(document: Mapping[str, Any]) -> None:
     sys.stdout.flush()
 
 
-def write_json_list(key: str, rows: Iterable[str], more: Mapping[str, Any]) -> None:
-    """Write a document with a list under `key`.  Its rows are JSON already."""
-    rest = "".join(f", {json.dumps(name)}: {json.dumps(value)}" for name, value in more.items())
-    sys.stdout.write(f'{{"format": {JSON_FORMAT}, {json.dumps(key)}: [{", ".join(rows)}]{rest}}}\n')
-    sys.stdout.flush()
+class JsonListWriter:
+    """Writes a document with a list under `key`, in parts.  It is valid JSON only after `end`, so a failure cannot pass unseen."""
+
+    def __init__(self, key: str) -> None:
+        self._start = f'{{"format": {JSON_FORMAT}, {json.dumps(key)}: ['
+        self._has_rows = False
+
+    def add(self, rows: Iterable[Mapping[str, Any]]) -> None:
+        for row in rows:
+            sys.stdout.write((", " if self._has_rows else self._start) + json.dumps(row))
+            self._has_rows = True
+        sys.stdout.flush()
+
+    def end(self, more: Mapping[str, Any]) -> None:
+        rest = "".join(f", {json.dumps(name)}: {json.dumps(value)}" for name, value in more.items())
+        sys.stdout.write(f"{'' if self._has_rows else self._start}]{rest}}}\n")
+        sys.stdout.flush()
 
 
 def write_plain(rows: Iterable[Sequence[object]]) -> None:

@@ -8,6 +8,7 @@ because it is committed only after its command has ended with 0.
 import asyncio
 import os
 import signal
+from base64 import b64encode
 from collections.abc import Awaitable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 
 BACKOFF_SECONDS_MAX = 60.0
 HEADER = "COORD_HEADER_"
+_KEY_VARIABLES = ("COORD_KEY", "COORD_KEY_BASE64")
 
 
 @click.command(
@@ -90,7 +92,8 @@ def subscribe(
     """Run COMMAND for each message of the topic NAME, one after the other.
 
     COMMAND gets the message on its standard input.  Its environment has COORD_TOPIC, COORD_OFFSET, COORD_KEY (if the message has
-    a key), COORD_URL and the headers: for example, content-type becomes COORD_HEADER_CONTENT_TYPE.  No shell is used.
+    a key), COORD_URL and the headers: for example, content-type becomes COORD_HEADER_CONTENT_TYPE.  A value with a zero byte
+    is in base64 instead, such as in COORD_KEY_BASE64.  No shell is used.
 
     With --group, you can run this command on several machines: one of them processes the messages, and the others take over if it
     fails. After a crash, a message may be processed again, but never by two processes at the same time (unless a program takes
@@ -254,12 +257,13 @@ class _Worker:
 def environment_of(path: str, message: TopicMessage) -> dict[str, str]:
     """Return the environment variables for a message: its topic, offset, key (at most 1 KiB) and headers (at most 16 KiB).
 
-    The name of a header is in capitals, with an underscore for each character that is not a letter or digit.  Values with a zero
-    byte are left out.
+    The name of a header is in capitals, with an underscore for each character that is not a letter or digit.  A variable cannot
+    have a zero byte, so such a value is in base64, in a variable whose name ends with _BASE64.
     """
     told = {"COORD_KEY": message.key} if message.key is not None else {}
     told |= {HEADER + _to_variable_name(name): value for name, value in message.headers.items()}
     said = {name: os.fsdecode(value) for name, value in told.items() if b"\0" not in value}
+    said |= {f"{name}_BASE64": b64encode(value).decode() for name, value in told.items() if b"\0" in value}
     return {"COORD_TOPIC": path, "COORD_OFFSET": str(message.offset), **said}
 
 
@@ -269,4 +273,4 @@ def _to_variable_name(name: str) -> str:
 
 def _without_message_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the environment without the variables of another message: this command may itself run for one."""
-    return {name: value for name, value in environment.items() if name != "COORD_KEY" and not name.startswith(HEADER)}
+    return {name: value for name, value in environment.items() if not name.startswith(HEADER) and name not in _KEY_VARIABLES}

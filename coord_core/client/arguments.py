@@ -7,11 +7,10 @@ The module checks types first, then single arguments with their limits, then com
 
 import functools
 import inspect
-import logging
 import math
 import operator
 import re
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -42,9 +41,6 @@ from coord_core.protocol.topics import (
     Headers,
 )
 from coord_core.protocol.unions import Command, Operation, Query
-
-logger = logging.getLogger("coord.client")
-
 
 #: A duration, such as a timeout.
 type Seconds = SupportsFloat | timedelta
@@ -91,19 +87,6 @@ def check_int(field: str, given: object, least: int = 0, most: int = SAFE_INT_MA
 def check_limit(field: str, given: object) -> int:
     """Return the maximum length of a list; a negative number counts as 0. Raises `InvalidRequest`."""
     return max(0, check_int(field, given, -SAFE_INT_MAX))
-
-
-def warn_if_truncated[T](what: str, found: Sequence[T], total: int, limit: int) -> Sequence[T]:
-    """Return a list from the cluster. Log a warning if the cluster has truncated it before the caller's `limit`."""
-    if len(found) < min(total, limit):
-        _warn_truncated(what, len(found))
-    return found
-
-
-@functools.lru_cache(maxsize=16)
-def _warn_truncated(what: str, most: int) -> None:
-    """Log the warning once in this process."""
-    logger.warning("%s returns only the first %d, whatever its limit is: the cluster lists no more", what, most)
 
 
 def seconds(given: object) -> float:

@@ -2,7 +2,7 @@
 
 from typing import Any, SupportsFloat
 
-from coord_core.client.arguments import IntLike, Order, ResourcePath, Seconds, check_limit, path_prefix
+from coord_core.client.arguments import IntLike, Order, ResourcePath, Seconds, path_prefix
 from coord_core.client.bus.bus import AsyncDistributedMessageBus
 from coord_core.client.core import Core
 from coord_core.client.detached import fences
@@ -15,6 +15,7 @@ from coord_core.client.resources.group import AsyncDistributedMembershipGroup
 from coord_core.client.resources.handle import makes_handle
 from coord_core.client.resources.latch import AsyncCountDownLatch
 from coord_core.client.resources.limiter import AsyncRateLimiter
+from coord_core.client.resources.listed import ResultList, count_max
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.parking import AsyncParkingLot
 from coord_core.client.resources.read_write import AsyncReadWriteLock
@@ -331,26 +332,27 @@ class AsyncResourceFactory:
         """
         return AsyncParkingLot(self._core, self._core._check_handle_path(path), self._core._owner_with_label(label))
 
-    async def topics(self, prefix: str = "/", limit: IntLike = 1_000) -> list[TopicListed]:
+    async def topics(self, prefix: str = "/", limit: IntLike | None = None) -> ResultList[TopicListed]:
         """Return the topics whose path starts with `prefix`, sorted by path.
 
         Args:
             prefix: Start of the path, such as "/orders/".
-            limit: Number of topics to return at most.
+            limit: Number of topics to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        namespace, found = self._core.url.namespace, list[TopicListed]()
-        start, most = namespace + path_prefix(prefix), check_limit("limit", limit)
-        after, more = "", True
-        while more and len(found) < most:
+        namespace, found = self._core.url.namespace, ResultList[TopicListed]()
+        start, most = namespace + path_prefix(prefix), count_max(limit)
+        after = ""
+        while True:
             query = TopicList(start, after, min(most - len(found), TOPICS_LISTED_MAX))
             listing: TopicListing = await self._core.driver().ask(query)
             found += [TopicListed._of(each, namespace) for each in listing.topics]
-            more = listing.more
-            after = listing.topics[-1].path if listing.topics else after
-        return found
+            found.more = listing.more
+            if not found.more or len(found) == most:
+                return found
+            after = listing.topics[-1].path
 
     def detached_lease(self, path: ResourcePath, token: IntLike, session_id: IntLike, *, name: str = "") -> AsyncDetachedLease:
         """Return a lease with which this process can work under a grant of a detached session.

@@ -5,6 +5,7 @@ show a number of waiters count both.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -49,6 +50,11 @@ async def parked_keys(client: AsyncClient, lots: Sequence[ListedLock] | None = N
     paths = [row.path.removeprefix(client.namespace) for row in (await lots_of(client) if lots is None else lots)[:_LOTS_MAX]]
     found = [each for part in await asyncio.gather(*map(read_keys, paths)) for each in part]
     return sorted(found, key=lambda each: -each.waiting)
+
+
+def may_be_cut(lots: Sequence[ListedLock], keys: Sequence[ParkedKey]) -> bool:
+    """Return whether `lots_of` or `parked_keys` has reached its limit."""
+    return len(lots) >= _LOTS_MAX or _KEYS_MAX in Counter(key.lot for key in keys).values()
 
 
 async def parked_for(

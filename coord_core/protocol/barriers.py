@@ -37,6 +37,8 @@ class BarrierInfo(QueryStruct, frozen=True, tag=64):
 
     path: str
     waiters_max: int = 100
+    #: Leave out this many at the start, to get the next page.
+    skip: int = 0
 
 
 class BarrierState(AnswerStruct, frozen=True, tag=164):

@@ -160,6 +160,8 @@ class LockInfo(QueryStruct, frozen=True, tag=1):
 
     path: str
     waiters_max: int = 100
+    #: Leave out this many at the start, to get the next page.
+    skip: int = 0
 
 
 class LockState(AnswerStruct, frozen=True, tag=101):

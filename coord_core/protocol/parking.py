@@ -187,6 +187,8 @@ class ParkedList(QueryStruct, frozen=True, tag=41):
     path: str
     key: str
     pieces_max: int = 100
+    #: Leave out this many at the start, to get the next page.
+    skip: int = 0
 
 
 class ParkingFetch(QueryStruct, frozen=True, tag=42):

@@ -47,6 +47,8 @@ class ReadWriteInfo(QueryStruct, frozen=True, tag=62):
     waiters_max: int = 100
     #: Return only the holder with this fencing token.  0: all.
     token: FencingToken = FencingToken(0)
+    #: Leave out this many of each at the start, to get the next page.
+    skip: int = 0
 
 
 class ReadWriteParty(msgspec.Struct, frozen=True, array_like=True, gc=False):

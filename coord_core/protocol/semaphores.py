@@ -74,6 +74,8 @@ class SemaphoreInfo(QueryStruct, frozen=True, tag=22):
     waiters_max: int = 100
     #: Return only the holder with this fencing token.  0: all.
     token: FencingToken = FencingToken(0)
+    #: Leave out this many of each at the start, to get the next page.
+    skip: int = 0
 
 
 class SemaphoreParty(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -1,6 +1,6 @@
 """The tables of `celery coord`."""
 
-from coord_celery.commands.table import table
+from coord_celery.commands.table import PAGE_ROWS, long_table, table
 
 
 def test_columns_are_aligned_also_with_wide_characters():
@@ -24,3 +24,8 @@ def test_long_cell_is_neither_truncated_nor_wrapped(monkeypatch):
     monkeypatch.setenv("COLUMNS", "20")
     cell = "word " * 3_000 + "end"
     assert table(("detail", "id"), [(cell, "a")])[1:] == [f"{cell}  a"]
+
+
+def test_long_table_has_one_heading_and_all_rows():
+    numbers = [str(number) for number in range(2 * PAGE_ROWS + 1)]
+    assert list(long_table(("id",), ([number] for number in numbers))) == ["ID", *numbers]

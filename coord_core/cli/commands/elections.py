@@ -1,7 +1,7 @@
 """`coord elections`: shows leaders and candidates, and transfers leadership."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
@@ -19,11 +19,9 @@ from coord_core.health.explain import owner_in_sentence, owner_text
 from coord_core.protocol.base import Owner
 
 if TYPE_CHECKING:
+    from coord_core.client.resources.listed import ResultTuple
     from coord_core.protocol.elections import Candidate
     from coord_core.protocol.locks import ListedLock
-
-#: The maximum number of candidates in an election.
-CANDIDATES_MAX = 1_000
 
 _COLUMNS = ("part", "host", "pid", "label", "candidate", "epoch", "session")
 
@@ -61,21 +59,18 @@ def ls(settings: Settings, prefix: str, limit: int | None) -> None:
 
 @elections.command(epilog="Example:  coord elections show /scheduler -o json")
 @click.argument("name", type=ELECTION)
-@click.option(
-    "--limit", type=click.IntRange(0), default=CANDIDATES_MAX, show_default=True, help="Maximum number of waiting candidates."
-)
+@click.option("--limit", type=click.IntRange(0), help="Maximum number of waiting candidates.  [default: all]")
 @output_option
 @pass_settings
-def show(settings: Settings, name: str, limit: int) -> None:
+def show(settings: Settings, name: str, limit: int | None) -> None:
     """Show the leader and the candidates of the election NAME.
 
     Candidates are listed in the order in which they will lead.  Exit code 5: the election has no candidates.
     """
-    leader, waiting = asyncio.run(_fetch_candidates(settings, name, limit + 1))
+    leader, waiting = asyncio.run(_fetch_candidates(settings, name, limit))
     if leader is None:
         raise CommandFailed(Exit.NOT_FOUND, f"the election {name} has no candidates")
-    if len(waiting) > limit:
-        waiting = waiting[:limit]
+    if waiting.more:
         settings.note("there are more candidates: use a greater --limit")
     if settings.output in ("json", "jsonl"):
         candidates = [leader_document(candidate) for candidate in waiting]
@@ -123,10 +118,10 @@ def _election_row(row: ListedLock, name: str) -> dict[str, Any]:
     }
 
 
-async def _fetch_candidates(settings: Settings, path: str, limit: int) -> tuple[Candidate | None, list[Candidate]]:
+async def _fetch_candidates(settings: Settings, path: str, limit: int | None) -> tuple[Candidate | None, ResultTuple[Candidate]]:
     async with client_of(settings) as client:
         election = client.election(path)
-        return await election.leader(), list(await election.candidates(limit))
+        return await election.leader(), await election.candidates(limit)
 
 
 async def _transfer_leadership(settings: Settings, path: str, to: int, *, force: bool) -> None:
@@ -144,7 +139,7 @@ async def _transfer_leadership(settings: Settings, path: str, to: int, *, force:
             settings.note(f"{owner_in_sentence(led.owner)} leads {path}, epoch {led.epoch}")
 
 
-def _candidate_rows(leader: Candidate, waiting: list[Candidate]) -> list[dict[str, Any]]:
+def _candidate_rows(leader: Candidate, waiting: Sequence[Candidate]) -> list[dict[str, Any]]:
     return [
         {
             "part": "candidate" if candidate is not leader else "leader" if leader.candidate else "stopping",

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from coord_core.health.explain import AnyLockState, AnyParty
     from coord_core.protocol.locks import LastHolder, ListCursor, ListedLock, LockBroken, LockClosure
 
-#: Maximum number of holders, and of waiters, that `show` lists.  The cluster returns no more.
+#: The number of holders, and of waiters, that `show` asks for at first.
 NAMED = 1_000
 #: A lock request's sort key in this range is probably a Unix timestamp: 2001-09-09 to 2100-01-01.
 _TIMESTAMP_RANGE_S = (1_000_000_000, 4_102_444_800)
@@ -92,14 +92,21 @@ def show(settings: Settings, name: str) -> None:
 
     This also works for semaphores, read-write locks and barriers.  Exit code 5: nobody holds the lock or waits for it.
     """
+    from coord_core.client.any_lock import with_all_parties
+
     client = client_of(settings)
-    state, _ = run(client, _fetch_lock_state(client, name, NAMED))
+
+    async def fetch() -> tuple[AnyLockState, bool]:
+        first_page, _ = await _fetch_lock_state(client, name, NAMED)
+        return await with_all_parties(client, name, first_page)
+
+    state, is_cut = run(client, fetch())
     if is_free(state):
         raise CommandFailed(Exit.NOT_FOUND, f"{name} is free: nobody holds it and nobody waits.  {_namespace_hint(client, name)}")
     document = _lock_as_json(name, state)
-    for part in ("holders", "waiters"):
-        if len(document[part]) < document[f"{part}_total"]:
-            settings.note(f"only the first {len(document[part])} of {document[f'{part}_total']} {part} are shown")
+    if is_cut:
+        counts = (f"{len(document[part])} of {document[f'{part}_total']} {part}" for part in ("holders", "waiters"))
+        settings.note(f"some may be missing: {' and '.join(counts)} are shown")
     if settings.output in ("json", "jsonl"):
         write_json(document)
         return

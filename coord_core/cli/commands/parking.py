@@ -1,6 +1,6 @@
 """`coord parking`: shows work that is parked until a lock is free, and skips or deletes a piece."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from datetime import timedelta
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
@@ -10,7 +10,7 @@ import click
 from coord_core.cli.client import client_of, run
 from coord_core.cli.durations import show_duration
 from coord_core.cli.exits import CommandFailed, Exit
-from coord_core.cli.lists import limit_option, print_resources, write_rows
+from coord_core.cli.lists import RowPrinter, limit_option, print_resources
 from coord_core.cli.names import LOT
 from coord_core.cli.output import write_json
 from coord_core.cli.settings import Settings, output_option, pass_settings
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from coord_core.client.resources.parking import AsyncParkingLot, ParkedKeyStatus, ParkingStatus
     from coord_core.protocol.locks import ListedLock
 
-#: Page size: the maximum number of keys or parked messages that one request fetches.
+#: Page size: the maximum number of keys or parked messages that are printed at a time.
 ROWS = 1_000
 
 
@@ -68,35 +68,43 @@ def _parked_queue_row(row: ListedLock, name: str) -> dict[str, Any]:
 def show(settings: Settings, lot: str, key: str | None, limit: int | None) -> None:
     """Show the keys of the parking lot LOT, and the locks that they wait for.
 
-    With KEY, show the waiting pieces of this key in their order, at most 1,000.
+    With KEY, show the waiting pieces of this key in their order.
     """
     if key is not None:
-        _show_parked_messages(settings, lot, key, min(limit or ROWS, ROWS))
+        _show_parked_messages(settings, lot, key, limit)
         return
     client = client_of(settings)
-
-    async def fetch() -> tuple[tuple[ParkingStatus, list[ParkedKeyStatus]] | None, dict[str, float]]:
-        found = await _fetch_keys(client.parking(lot), limit)
-        return found, await _fetch_pauses(client, found[1] if found else [])
-
-    found, pauses = run(client, fetch())
-    if found is None:
-        raise CommandFailed(Exit.NOT_FOUND, f"the parking lot {lot} is empty and has no consumer")
-    status, keys = found
-    rows = [
-        {"key": each.key, "lock": each.lock, "waiting": each.waiting, "called": each.called, "oldest_seconds": each.oldest}
-        | ({"reason": each.reason, "paused_seconds": pauses.get(each.lock, 0)} if each.reason and each.waiting else {})
-        for each in keys
-    ]
-    consumer = None if status.consumer is None else owner_text(status.consumer)
-    more = {"name": lot, "consumer": consumer, "pieces": status.pieces, "bytes": status.bytes, "uncommitted": status.uncommitted}
     columns: dict[str, Callable[[Any], object]] = {name: itemgetter(name) for name in ("key", "lock", "waiting", "called")}
     columns["oldest"] = lambda row: timedelta(seconds=row["oldest_seconds"])
-    write_rows(settings, "keys", rows, columns | ({"why": _why} if any("reason" in row for row in rows) else {}), **more)
+    printer = RowPrinter(settings, "keys", columns)
+
+    async def print_keys() -> tuple[ParkingStatus | None, int]:
+        status, shown = None, 0
+        async for status in _pages_of_keys(client.parking(lot), limit):
+            pauses = await _fetch_pauses(client, status.keys)
+            rows = [_key_row(each, pauses) for each in status.keys]
+            if any("reason" in row for row in rows):
+                columns["why"] = _why
+            printer.page(rows)
+            shown += len(rows)
+        return status, shown
+
+    status, shown = run(client, print_keys())
+    if status is None:
+        raise CommandFailed(Exit.NOT_FOUND, f"the parking lot {lot} is empty and has no consumer")
+    consumer = None if status.consumer is None else owner_text(status.consumer)
+    printer.end(name=lot, consumer=consumer, pieces=status.pieces, bytes=status.bytes, uncommitted=status.uncommitted)
     if consumer is None:
         settings.note(f"{lot} has no consumer: pieces that are called wait until one starts")
-    if status.keys_total > len(rows):
-        settings.note(f"{len(rows)} of {status.keys_total} keys; to see more, use a greater --limit")
+    if shown == limit and status.keys_total > shown:
+        settings.note(f"{shown} of {status.keys_total} keys; to see more, use a greater --limit")
+
+
+def _key_row(key: ParkedKeyStatus, pauses: dict[str, float]) -> dict[str, Any]:
+    row = {"key": key.key, "lock": key.lock, "waiting": key.waiting, "called": key.called, "oldest_seconds": key.oldest}
+    if key.reason and key.waiting:
+        row |= {"reason": key.reason, "paused_seconds": pauses.get(key.lock, 0)}
+    return row
 
 
 def _why(row: Any) -> str | None:
@@ -105,7 +113,7 @@ def _why(row: Any) -> str | None:
     return WAIT_REASONS.get(row["reason"], row["reason"]) if "reason" in row else None
 
 
-async def _fetch_pauses(client: AsyncClient, keys: list[ParkedKeyStatus]) -> dict[str, float]:
+async def _fetch_pauses(client: AsyncClient, keys: Sequence[ParkedKeyStatus]) -> dict[str, float]:
     from coord_core.client.any_lock import fetch_pause_left_s
 
     paths = {each.lock for each in keys if each.reason == "paused"}
@@ -126,41 +134,43 @@ async def _for_key[T](
     parking = client.parking(lot)
     if is_found(result := await act(parking, key)):
         return [result]
-    found = await _fetch_keys(parking, None) if key.startswith("/") else None
-    jobs = [each for each in (found[1] if found else ()) if each.reason]
+    if not key.startswith("/"):
+        return []
+    jobs = [each async for page in _pages_of_keys(parking, None) for each in page.keys if each.reason]
     keys = [each.key for each in jobs if each.key.rpartition(" ")[0] == key or each.lock == client.namespace + key]
     return list(filter(is_found, [await act(parking, each) for each in keys]))
 
 
-async def _fetch_keys(lot: AsyncParkingLot, limit: int | None) -> tuple[ParkingStatus, list[ParkedKeyStatus]] | None:
-    """Return the state of the lot, and its keys up to `limit`; None if there is nothing in it."""
-    status = await lot.info(min(limit or ROWS, ROWS))
-    if status is None:
-        return None
-    keys, part = list(status.keys), status
-    while part.keys and len(keys) < min(limit or status.keys_total, status.keys_total):
-        following = await lot.info(ROWS if limit is None else min(limit - len(keys), ROWS), after=keys[-1].key)
-        if following is None:
-            break
-        keys, part = [*keys, *following.keys], following
-    return status, keys
+async def _pages_of_keys(lot: AsyncParkingLot, limit: int | None) -> AsyncIterator[ParkingStatus]:
+    """Yield the state of the lot with each page of its keys, up to `limit` keys; nothing if there is nothing in it."""
+    count, after = 0, ""
+    while count != limit:
+        wanted = ROWS if limit is None else min(limit - count, ROWS)
+        page = await lot.info(wanted, after)
+        if page is None:
+            return
+        yield page
+        if len(page.keys) < wanted:
+            return
+        count, after = count + wanted, page.keys[-1].key
 
 
-def _show_parked_messages(settings: Settings, lot: str, key: str, limit: int) -> None:
+def _show_parked_messages(settings: Settings, lot: str, key: str, limit: int | None) -> None:
     client = client_of(settings)
     queues = run(client, _for_key(client, lot, key, lambda parking, key: parking.waiting(key, limit), len))
-    pieces = [piece for queue in queues for piece in queue][:limit]
-    rows: list[dict[str, Any]] = [
-        {"id": each.id, "since_seconds": each.since, "expires_in_seconds": each.expires_in} for each in pieces
-    ]
+    pieces = [piece for queue in queues for piece in queue]
     columns: dict[str, Callable[[Any], object]] = {
         "id": itemgetter("id"),
         "since": lambda row: timedelta(seconds=row["since_seconds"]),
         "expires in": lambda row: None if row["expires_in_seconds"] is None else timedelta(seconds=row["expires_in_seconds"]),
     }
-    write_rows(settings, "pieces", rows, columns, name=lot, key=key)
-    if len(rows) == limit:
-        settings.note(f"there may be more than these {limit}")
+    printer, shown = RowPrinter(settings, "pieces", columns), pieces[:limit]
+    for start in range(0, len(shown) or 1, ROWS):
+        page = shown[start : start + ROWS]
+        printer.page([{"id": each.id, "since_seconds": each.since, "expires_in_seconds": each.expires_in} for each in page])
+    printer.end(name=lot, key=key)
+    if len(shown) < len(pieces) or any(queue.more for queue in queues):
+        settings.note(f"there may be more than these {len(shown)}")
 
 
 @parking.command("call-next", epilog="Example:  coord parking call-next /celery/parked alice")

@@ -1,5 +1,6 @@
 """`coord sessions`: lists and ends sessions."""
 
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -8,7 +9,7 @@ import click
 from coord_core.cli.client import announced, client_of, run
 from coord_core.cli.durations import show_duration
 from coord_core.cli.exits import CommandFailed, Exit
-from coord_core.cli.lists import command_to_continue, limit_option, print_pages, write_rows
+from coord_core.cli.lists import RowPrinter, command_to_continue, limit_option, print_pages
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.health.explain import owner_text
 from coord_core.protocol.locks import ListedDetached, ListedSession
@@ -38,26 +39,6 @@ def ls(settings: Settings, limit: int | None, after: int) -> None:
     unless it is renewed.
     """
     client = client_of(settings)
-    # Print all rows at once: the columns depend on the rows, and a cluster has at most 100,000 sessions.
-    listed = list[ListedSession]()
-
-    def fetch(rows: int, last: int | None) -> Any:
-        return client.list_sessions(limit=rows, after=last or 0)
-
-    following = run(client, print_pages(fetch, listed.extend, limit, after))
-    rows = [
-        {
-            "session": row.session,
-            "who": None if row.owner is None else owner_text(row.owner),
-            "processes": row.attachments,
-            "holdings": row.holdings,
-            "ttl_seconds": row.ttl_ms / 1000,
-            "lease_left_seconds": None if row.lease_left_ms is None else row.lease_left_ms / 1000,
-            "detached": None if row.detached is None else _detached_session_as_json(row.detached),
-            "token": row.token_name or None,
-        }
-        for row in listed
-    ]
     columns = {
         "session": lambda row: row["session"],
         "who": lambda row: row["who"],
@@ -66,13 +47,36 @@ def ls(settings: Settings, limit: int | None, after: int) -> None:
         "ttl": lambda row: timedelta(seconds=row["ttl_seconds"]),
         "lease": lambda row: None if row["lease_left_seconds"] is None else timedelta(seconds=row["lease_left_seconds"]),
     }
-    if any(row["token"] for row in rows):
-        columns["token"] = lambda row: row["token"]
-    if any(row["detached"] for row in rows):
-        columns["detached"] = lambda row: row["detached"] and _format_detached_session(row["detached"])
-    write_rows(settings, "sessions", rows, columns, next=following)
+    printer = RowPrinter(settings, "sessions", columns)
+
+    def fetch(rows: int, last: int | None) -> Any:
+        return client.list_sessions(limit=rows, after=last or 0)
+
+    def show(listed: Sequence[ListedSession]) -> None:
+        rows = list(map(_session_row, listed))
+        if any(row["token"] for row in rows):
+            columns["token"] = lambda row: row["token"]
+        if any(row["detached"] for row in rows):
+            columns["detached"] = lambda row: row["detached"] and _format_detached_session(row["detached"])
+        printer.page(rows)
+
+    following = run(client, print_pages(fetch, show, limit, after))
+    printer.end(next=following)
     if following is not None:
         settings.note(f"there are more; to continue: {command_to_continue(following)}")
+
+
+def _session_row(row: ListedSession) -> dict[str, Any]:
+    return {
+        "session": row.session,
+        "who": None if row.owner is None else owner_text(row.owner),
+        "processes": row.attachments,
+        "holdings": row.holdings,
+        "ttl_seconds": row.ttl_ms / 1000,
+        "lease_left_seconds": None if row.lease_left_ms is None else row.lease_left_ms / 1000,
+        "detached": None if row.detached is None else _detached_session_as_json(row.detached),
+        "token": row.token_name or None,
+    }
 
 
 def _detached_session_as_json(row: ListedDetached) -> dict[str, Any]:

@@ -1,6 +1,8 @@
 """`coord topic`: publishes and reads messages, and shows consumer groups."""
 
 import sys
+from base64 import b64encode
+from collections.abc import Mapping
 from contextlib import suppress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
@@ -16,19 +18,17 @@ from coord_core.cli.output import write_json, write_plain
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.cli.subscribe import subscribe
 from coord_core.errors import NotHolder, PermissionDenied
-from coord_core.text import command_line
+from coord_core.text import command_line, escaped_bytes
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
+    from coord_core.client.resources.topic import AsyncDistributedTopic
     from coord_core.client.resources.topic_data import From, TopicMessage, TopicStatus
 
 _SIZES = {"": 1, "b": 1, "k": 1024, "kib": 1024, "m": 1024**2, "mib": 1024**2, "g": 1024**3, "gib": 1024**3, "t": 1024**4}
 
-#: A cluster has at most 10,000 topics.
-TOPICS_MAX = 10_000
-
-#: Default number of messages that `read` shows.
-READ_LIMIT = 100
+#: The number of messages that `read` keeps in memory.
+PAGE_MESSAGES = 200
 
 
 class Size(click.ParamType[int]):
@@ -134,9 +134,8 @@ def delete(settings: Settings, name: str) -> None:
 def ls(settings: Settings, prefix: str, limit: int | None) -> None:
     """List the topics whose names begin with PREFIX."""
     client = client_of(settings)
-    found = run(client, client.topics(prefix, (limit or TOPICS_MAX) + 1))
-    if limit is not None and len(found) > limit:
-        found = found[:limit]
+    found = run(client, client.topics(prefix, limit))
+    if found.more:
         settings.note("there are more: use a greater --limit or a longer PREFIX")
     write_rows(
         settings,
@@ -278,7 +277,8 @@ def publish(
     """
     if once is not None and len(messages) > 1:
         raise click.UsageError("--once allows only one message")
-    found = {header.partition("=")[0]: header.partition("=")[2] for header in headers}
+    found = {header.partition("=")[0]: header.partition("=")[2].encode(errors="surrogateescape") for header in headers}
+    key_bytes = None if key is None else key.encode(errors="surrogateescape")
     client = client_of(settings)
     handle = client.topic(name)
 
@@ -286,7 +286,7 @@ def publish(
         places = []
         for message in messages:
             payload = sys.stdin.buffer.read() if message == "-" else message.encode(errors="surrogateescape")
-            published = await handle.publish(payload, found, key, once=once)
+            published = await handle.publish(payload, found, key_bytes, once=once)
             places.append((published.offset, int(published.revision)))
         return places
 
@@ -307,9 +307,7 @@ def publish(
     show_default=True,
     help=TOPIC_POSITION_HELP,
 )
-@click.option(
-    "--limit", type=click.IntRange(1), help=f"Maximum number of messages.  [default: {READ_LIMIT}, or no limit with --follow]"
-)
+@limit_option
 @click.option("--follow", is_flag=True, help="Wait for new messages, until Ctrl-C.")
 @click.option("--group", help="Read as the consumer of this group, and commit the printed messages.  Needs --follow.")
 @output_option
@@ -318,6 +316,7 @@ def read(settings: Settings, name: str, from_: From, limit: int | None, follow: 
     """Print the messages of the topic NAME.
 
     Each line has the offset, the time, the key and the message.  With `-o plain`, it has only the message, unchanged.
+    Bytes that are not UTF-8 are escaped in a line, and are in `key_base64`, `headers_base64` and `payload_base64` in JSON.
     """
     if group is not None and not follow:
         raise click.UsageError("--group needs --follow")
@@ -337,12 +336,7 @@ async def _read_messages(
 ) -> None:
     handle = client.topic(path, label="coord topic read")
     if not follow:
-        if await handle.info() is None:
-            raise CommandFailed(Exit.NOT_FOUND, f"there is no topic {path}; `coord topic ls` lists all topics")
-        found = await handle.read(from_, limit or READ_LIMIT + 1)
-        _print_messages(settings, found[: limit or READ_LIMIT])
-        if limit is None and len(found) > READ_LIMIT:
-            settings.note(f"there are more; to continue: {command_line('coord topic read', path)} --from {found[-1].offset}")
+        await _print_stored_messages(settings, handle, from_, limit)
         return
     subscription = handle.subscribe(from_, group=group)
     shown = 0
@@ -357,6 +351,38 @@ async def _read_messages(
         await subscription.aclose()
 
 
+async def _print_stored_messages(settings: Settings, handle: AsyncDistributedTopic, from_: From, limit: int | None) -> None:
+    """Print the messages that the topic has now.  Later ones are left out, so that the command ends."""
+    info = await handle.info()
+    if info is None:
+        raise CommandFailed(Exit.NOT_FOUND, f"there is no topic {handle.path}; `coord topic ls` lists all topics")
+    left = limit or sys.maxsize
+    while left:
+        page = await handle.read(from_, min(left, PAGE_MESSAGES))
+        if not page or page[0].topic_number != info.number:
+            await _check_end_of_read(settings, handle, info, from_)
+            return
+        _note_deleted(settings, from_, page[0].offset)
+        _print_messages(settings, [message for message in page if message.offset < info.end])
+        from_, left = page[-1].offset + 1, left - len(page)
+        if page[-1].offset + 1 >= info.end:
+            return
+    settings.note(f"there are more; to continue: {command_line('coord topic read', handle.path)} --from {from_}")
+
+
+async def _check_end_of_read(settings: Settings, handle: AsyncDistributedTopic, before: TopicStatus, from_: From) -> None:
+    """A read has found no message of the topic.  Say so if that is because they were deleted."""
+    info = await handle.info()
+    if info is None or info.number != before.number:
+        raise CommandFailed(Exit.NOT_FOUND, f"the topic {handle.path} was deleted while it was read, so messages are missing")
+    _note_deleted(settings, from_, info.earliest)
+
+
+def _note_deleted(settings: Settings, from_: From, first: int) -> None:
+    if isinstance(from_, int) and from_ < first:
+        settings.note(f"the messages {from_} to {first - 1} are missing, because the topic's limits have deleted them")
+
+
 def _print_messages(settings: Settings, messages: list[TopicMessage]) -> None:
     for message in messages:
         if settings.output in ("json", "jsonl"):
@@ -366,8 +392,20 @@ def _print_messages(settings: Settings, messages: list[TopicMessage]) -> None:
             sys.stdout.buffer.flush()
         else:
             at = message.published_at.astimezone().isoformat(timespec="seconds")
-            key = "-" if message.key is None else message.key.decode(errors="replace")
-            write_plain([(message.offset, at, key, message.payload.decode(errors="replace"))])
+            write_plain([(message.offset, at, _key_as_text(message.key), _payload_as_text(message.payload))])
+
+
+def _key_as_text(key: bytes | None) -> str:
+    if key is None:
+        return "-"
+    return r"\x2d" if key == b"-" else escaped_bytes(key)
+
+
+def _payload_as_text(payload: bytes) -> str:
+    try:
+        return payload.decode()
+    except UnicodeDecodeError:
+        return escaped_bytes(payload)
 
 
 def _message_as_json(message: TopicMessage) -> dict[str, Any]:
@@ -375,20 +413,27 @@ def _message_as_json(message: TopicMessage) -> dict[str, Any]:
         "offset": message.offset,
         "revision": int(message.revision),
         "published_at": message.published_at.isoformat(timespec="milliseconds"),
-        "key": None if message.key is None else message.key.decode(errors="replace"),
-        "headers": {name: value.decode(errors="replace") for name, value in message.headers.items()},
-        **_payload_as_json(message.payload),
+        "key": None,
+        **({} if message.key is None else _bytes_as_json("key", message.key)),
+        **_headers_as_json(message.headers),
+        **_bytes_as_json("payload", message.payload),
     }
 
 
-def _payload_as_json(payload: bytes) -> dict[str, str]:
-    """Return the payload as text, or in base64 if it is not text."""
+def _bytes_as_json(field: str, data: bytes) -> dict[str, str]:
+    """Return the field with text, or another one with base64 if the bytes are not text."""
     try:
-        return {"payload": payload.decode()}
+        return {field: data.decode()}
     except UnicodeDecodeError:
-        from base64 import b64encode
+        return {f"{field}_base64": b64encode(data).decode()}
 
-        return {"payload_base64": b64encode(payload).decode()}
+
+def _headers_as_json(headers: Mapping[str, bytes]) -> dict[str, dict[str, str]]:
+    fields: dict[str, dict[str, str]] = {"headers": {}}
+    for name, value in headers.items():
+        for field, text in _bytes_as_json("headers", value).items():
+            fields.setdefault(field, {})[name] = text
+    return fields
 
 
 # --- requests to the cluster ------------------------------------------------------------------------------------------------------

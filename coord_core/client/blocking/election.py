@@ -3,7 +3,7 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from coord_core.client.arguments import IntLike, Seconds
 from coord_core.client.blocking import by_hand
@@ -13,6 +13,7 @@ from coord_core.client.blocking.leadership import Leadership
 from coord_core.client.blocking.watch import Watch
 from coord_core.client.resources.candidacy import AsyncCandidacy
 from coord_core.client.resources.election import AsyncDistributedLeaderElection
+from coord_core.client.resources.listed import ResultTuple
 from coord_core.client.resources.listeners import Listener
 from coord_core.client.runtime.work import GRACE_S
 from coord_core.protocol.elections import Candidate
@@ -171,11 +172,11 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         """
         return self._client.run(self._inner.leader)
 
-    def candidates(self, limit: IntLike = 100) -> Sequence[Candidate]:
+    def candidates(self, limit: IntLike | None = None) -> ResultTuple[Candidate]:
         """Return who waits to lead, the next leader first.
 
         Args:
-            limit: Number of candidates to return, up to 1,000.
+            limit: Number of candidates to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.

@@ -3,12 +3,12 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
-from collections.abc import Sequence
 from typing import overload
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Attempt, Grant, LockHandle
 from coord_core.client.blocking.watch import Watch
+from coord_core.client.resources.listed import ResultTuple
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.lock_handle import Job
 from coord_core.protocol.locks import LockBroken, LockClosure, LockParty
@@ -245,11 +245,11 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         """
         return self._client.run(self._inner.holder)
 
-    def waiters(self, limit: IntLike = 100) -> Sequence[LockParty]:
+    def waiters(self, limit: IntLike | None = None) -> ResultTuple[LockParty]:
         """Return who waits for the lock, the next holder first.
 
         Args:
-            limit: Number of waiters to return, up to 1,000.
+            limit: Number of waiters to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.

@@ -3,12 +3,11 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
-from collections.abc import Sequence
-
 from coord_core.client.arguments import Data, IntLike, ResourcePath, Seconds
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.subscription import Subscription
 from coord_core.client.resources.consumer_group import Claim
+from coord_core.client.resources.listed import ResultTuple
 from coord_core.client.resources.parking import AsyncParkingLot, CalledNext, Parked, ParkingStatus, Piece, WaitingPiece
 from coord_core.protocol.parking import GRACE_MS_DEFAULT, WAITING_MAX
 
@@ -116,12 +115,12 @@ class ParkingLot(Blocking[AsyncParkingLot]):
         """
         return self._client.run(lambda: self._inner.call_next(key))
 
-    def waiting(self, key: str, limit: IntLike = 100) -> Sequence[WaitingPiece]:
+    def waiting(self, key: str, limit: IntLike | None = None) -> ResultTuple[WaitingPiece]:
         """Return the work of a key that waits, the next piece first.
 
         Args:
             key: The key of the work.
-            limit: Number of pieces to return, up to 1,000.
+            limit: Number of pieces to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.

@@ -22,6 +22,7 @@ from coord_core.client.blocking.read_write import ReadWriteLock
 from coord_core.client.blocking.semaphore import DistributedSemaphore
 from coord_core.client.blocking.topic import DistributedTopic
 from coord_core.client.blocking.value import DistributedValue
+from coord_core.client.resources.listed import ResultList
 from coord_core.client.resources.topic_data import TopicListed
 
 
@@ -306,12 +307,12 @@ class ResourceFactory(BaseClient):
         """
         return ParkingLot(self._client, self._inner.parking(path, label=label))
 
-    def topics(self, prefix: str = "/", limit: IntLike = 1000) -> list[TopicListed]:
+    def topics(self, prefix: str = "/", limit: IntLike | None = None) -> ResultList[TopicListed]:
         """Return the topics whose path starts with `prefix`, sorted by path.
 
         Args:
             prefix: Start of the path, such as "/orders/".
-            limit: Number of topics to return at most.
+            limit: Number of topics to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.

@@ -3,11 +3,11 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
-from collections.abc import Sequence
 from typing import overload
 
 from coord_core.client.arguments import IntLike, Order, Seconds
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
+from coord_core.client.resources.listed import ResultTuple
 from coord_core.client.resources.lock_handle import Job
 from coord_core.client.resources.semaphore import AsyncDistributedSemaphore
 from coord_core.protocol.semaphores import SemaphoreParty, SemaphoreState
@@ -151,22 +151,22 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         """
         return self._client.run(lambda: self._inner.holder(token))
 
-    def holders(self, limit: IntLike = 100) -> Sequence[SemaphoreParty]:
+    def holders(self, limit: IntLike | None = None) -> ResultTuple[SemaphoreParty]:
         """Return who holds permits, in the order in which they were granted.
 
         Args:
-            limit: Number of holders to return, up to 500.
+            limit: Number of holders to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
         return self._client.run(lambda: self._inner.holders(limit))
 
-    def waiters(self, limit: IntLike = 100) -> Sequence[SemaphoreParty]:
+    def waiters(self, limit: IntLike | None = None) -> ResultTuple[SemaphoreParty]:
         """Return who waits for permits, the next holder first.
 
         Args:
-            limit: Number of waiters to return, up to 500.
+            limit: Number of waiters to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.

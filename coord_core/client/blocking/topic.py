@@ -11,6 +11,7 @@ from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.subscription import Subscription
 from coord_core.client.resources.consumer_group import Claim
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S
+from coord_core.client.resources.listed import ResultList
 from coord_core.client.resources.listeners import Listener
 from coord_core.client.resources.topic import AsyncDistributedTopic
 from coord_core.client.resources.topic_data import (
@@ -173,7 +174,7 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
         """
         return self._client.run(lambda: self._inner.publish_all(messages))
 
-    def read(self, from_: From = "earliest", limit: IntLike = 1000) -> list[TopicMessage]:
+    def read(self, from_: From = "earliest", limit: IntLike = 1000) -> ResultList[TopicMessage]:
         """Return messages that are in the topic now.
 
             for message in client.topic("/orders").read("earliest", limit=10):
@@ -184,6 +185,9 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
                 or a `datetime`. A time starts up to a second early, and earlier still if the
                 cluster has had an outage since. A future time is the same as "latest".
             limit: Number of messages to return at most.
+
+        Returns:
+            A list. If its `more` is True, read on from the offset after its last message.
 
         Raises:
             Unavailable: The cluster did not answer; try again.

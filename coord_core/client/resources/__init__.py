@@ -8,5 +8,6 @@
 - `topic_data`: messages and statuses of topics.  `consumer_group`, `consuming`: reading a topic or a parking lot without end.
 - `missed`: counts the messages that were deleted before a consumer read them.
 - `watch`: an iterator over changes.  `feed`: reads one subscription.  `listeners`: calls functions for its changes.
+- `listed`: lists that say whether more follows.
 - `catalog`: the resources' classes, and access by them.
 """

@@ -18,13 +18,11 @@ from coord_core.client.arguments import (
     Seconds,
     check_bool,
     check_int,
-    check_limit,
     check_not_deferred,
     coroutine_function,
     function,
     is_coroutine_function,
     timeout_seconds,
-    warn_if_truncated,
 )
 from coord_core.client.core import Core
 from coord_core.client.forms import ends, undone_by
@@ -32,6 +30,7 @@ from coord_core.client.resources.candidacy import AsyncCandidacy, leave
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle
 from coord_core.client.resources.leadership import AsyncLeadership
+from coord_core.client.resources.listed import ResultTuple, count_max, result_tuple
 from coord_core.client.resources.listeners import Listener, call_listener
 from coord_core.client.resources.retries import ADVICE_AT_END, Retries
 from coord_core.client.resources.watch import AsyncWatch
@@ -322,18 +321,17 @@ class AsyncDistributedLeaderElection(Handle):
         """
         return (await self._fetch_state(0)).leader
 
-    async def candidates(self, limit: IntLike = 100) -> Sequence[Candidate]:
+    async def candidates(self, limit: IntLike | None = None) -> ResultTuple[Candidate]:
         """Return who waits to lead, the next leader first.
 
         Args:
-            limit: Number of candidates to return, up to 1,000.
+            limit: Number of candidates to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        most = check_limit("limit", limit)
-        state = await self._fetch_state(most)
-        return warn_if_truncated("candidates()", state.candidates, state.candidates_total, most)
+        state = await self._fetch_state(count_max(limit))  # one response has room for all
+        return result_tuple(state.candidates, more=len(state.candidates) < state.candidates_total)
 
     def observe(self) -> AsyncWatch[Candidate | None]:
         """Iterate over the leaders, starting with the current one.

@@ -17,10 +17,8 @@ from coord_core.client.arguments import (
     Seconds,
     check_bool,
     check_int,
-    check_limit,
     sort_key,
     text,
-    warn_if_truncated,
 )
 from coord_core.client.core import Core
 from coord_core.client.forms import finishes
@@ -28,6 +26,7 @@ from coord_core.client.resources.attempt import DONE_SUFFIX, AsyncAttempt, Perio
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import makes_handle
 from coord_core.client.resources.held_grants import HeldGrant
+from coord_core.client.resources.listed import ResultTuple, read_pages
 from coord_core.client.resources.lock_handle import (
     AsyncGrant,
     AsyncLockHandle,
@@ -47,6 +46,7 @@ from coord_core.protocol.locks import (
     LockBroken,
     LockChanged,
     LockClosure,
+    LockInfo,
     LockParty,
     LockRelease,
     LockState,
@@ -412,18 +412,21 @@ class AsyncDistributedLock(AsyncLockHandle):
         """
         return (await self._client.lock_state(self.path, 0)).holder
 
-    async def waiters(self, limit: IntLike = 100) -> Sequence[LockParty]:
+    async def waiters(self, limit: IntLike | None = None) -> ResultTuple[LockParty]:
         """Return who waits for the lock, the next holder first.
 
         Args:
-            limit: Number of waiters to return, up to 1,000.
+            limit: Number of waiters to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        most = check_limit("limit", limit)
-        state = await self._client.lock_state(self.path, most)
-        return warn_if_truncated("waiters()", state.waiters, state.waiters_total, most)
+
+        async def fetch(count: int, skip: int) -> tuple[Sequence[LockParty], int]:
+            state: LockState = await self._client.driver().ask(LockInfo(self._full_path, count, skip))
+            return state.waiters, state.waiters_total
+
+        return await read_pages(fetch, limit)
 
     async def closure(self) -> LockClosure | None:
         """Return why and for how long the lock is closed; None if it is held or free.

@@ -17,6 +17,7 @@ from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.consumer_group import Claim, Position, Sharing, record_claim, release_of
 from coord_core.client.resources.consuming import Consumer, Fetched
 from coord_core.client.resources.handle import Handle
+from coord_core.client.resources.listed import ResultTuple, read_pages
 from coord_core.client.runtime.driver import Driver, ReleaseOf
 from coord_core.errors import NotHolder
 from coord_core.protocol.base import Owner
@@ -288,22 +289,27 @@ class AsyncParkingLot(Handle):
         result: CalledNextResult = await self._run_operation(CallNext(self._full_path, arguments.piece_key(key)))
         return CalledNext(result.missing, result.called)
 
-    async def waiting(self, key: str, limit: IntLike = 100) -> Sequence[WaitingPiece]:
+    async def waiting(self, key: str, limit: IntLike | None = None) -> ResultTuple[WaitingPiece]:
         """Return the work of a key that waits, the next piece first.
 
         Args:
             key: The key of the work.
-            limit: Number of pieces to return, up to 1,000.
+            limit: Number of pieces to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        query = ParkedList(self._full_path, arguments.piece_key(key), check_limit("limit", limit))
-        listing: ParkedListing = await self._client.driver().ask(query)
-        return tuple(
-            WaitingPiece(each.id, each.since_ms / 1000, None if each.left_ms is None else each.left_ms / 1000)
-            for each in listing.pieces
-        )
+        name = arguments.piece_key(key)
+
+        async def fetch(count: int, skip: int) -> tuple[Sequence[WaitingPiece], int]:
+            listing: ParkedListing = await self._client.driver().ask(ParkedList(self._full_path, name, count, skip))
+            pieces = [
+                WaitingPiece(each.id, each.since_ms / 1000, None if each.left_ms is None else each.left_ms / 1000)
+                for each in listing.pieces
+            ]
+            return pieces, listing.total
+
+        return await read_pages(fetch, limit)
 
     async def info(self, limit: IntLike = 100, after: str = "") -> ParkingStatus | None:
         """Return the state of the lot; None if it is empty and has no consumer.

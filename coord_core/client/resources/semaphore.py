@@ -6,10 +6,11 @@ As with locks, a semaphore object is a handle, and each task that uses it is a h
 from collections.abc import Sequence
 from typing import overload
 
-from coord_core.client.arguments import IntLike, Order, Seconds, check_bool, check_int, check_limit, sort_key, warn_if_truncated
+from coord_core.client.arguments import IntLike, Order, Seconds, check_bool, check_int, check_limit, sort_key
 from coord_core.client.core import Core
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
+from coord_core.client.resources.listed import ResultTuple, read_pages
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, dismissed_error
 from coord_core.client.runtime import callers
 from coord_core.protocol.base import Owner
@@ -186,31 +187,37 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         state = await self._fetch_state(SemaphoreInfo(self._full_path, 1, 0, FencingToken(check_int("token", token, 1))))
         return next(iter(state.holders), None)
 
-    async def holders(self, limit: IntLike = 100) -> Sequence[SemaphoreParty]:
+    async def holders(self, limit: IntLike | None = None) -> ResultTuple[SemaphoreParty]:
         """Return who holds permits, in the order in which they were granted.
 
         Args:
-            limit: Number of holders to return, up to 500.
+            limit: Number of holders to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        most = check_limit("limit", limit)
-        state = await self.state(most, 0)
-        return warn_if_truncated("holders()", state.holders, state.holders_total, most)
 
-    async def waiters(self, limit: IntLike = 100) -> Sequence[SemaphoreParty]:
+        async def fetch(count: int, skip: int) -> tuple[Sequence[SemaphoreParty], int]:
+            state = await self._fetch_state(SemaphoreInfo(self._full_path, count, 0, skip=skip))
+            return state.holders, state.holders_total
+
+        return await read_pages(fetch, limit)
+
+    async def waiters(self, limit: IntLike | None = None) -> ResultTuple[SemaphoreParty]:
         """Return who waits for permits, the next holder first.
 
         Args:
-            limit: Number of waiters to return, up to 500.
+            limit: Number of waiters to return at most. None: all.
 
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        most = check_limit("limit", limit)
-        state = await self.state(0, most)
-        return warn_if_truncated("waiters()", state.waiters, state.waiters_total, most)
+
+        async def fetch(count: int, skip: int) -> tuple[Sequence[SemaphoreParty], int]:
+            state = await self._fetch_state(SemaphoreInfo(self._full_path, 0, count, skip=skip))
+            return state.waiters, state.waiters_total
+
+        return await read_pages(fetch, limit)
 
     async def is_held(self, token: IntLike) -> bool:
         """Return whether anyone holds permits under `token`, as the cluster knows it now.

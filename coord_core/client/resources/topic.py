@@ -35,6 +35,7 @@ from coord_core.client.resources.consumer_group import ConsumerGroup, Position
 from coord_core.client.resources.consuming import Consumer, Fetched
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S
 from coord_core.client.resources.handle import Handle, makes_handle
+from coord_core.client.resources.listed import ResultList
 from coord_core.client.resources.listeners import FailedMessages, Listener, call_listener, is_inside
 from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.retries import ADVICE_AT_END
@@ -286,7 +287,7 @@ class AsyncDistributedTopic(Handle):
         result: PublishedResult = await self._run_operation(TopicAppend(self._full_path, content, self._chooses_age))
         return Published(result.offset, result.revision, ())
 
-    async def read(self, from_: From = "earliest", limit: IntLike = 1_000) -> list[TopicMessage]:
+    async def read(self, from_: From = "earliest", limit: IntLike = 1_000) -> ResultList[TopicMessage]:
         """Return messages that are in the topic now.
 
             for message in await client.topic("/orders").read("earliest", limit=10):
@@ -298,23 +299,27 @@ class AsyncDistributedTopic(Handle):
                 cluster has had an outage since. A future time is the same as "latest".
             limit: Number of messages to return at most.
 
+        Returns:
+            A list. If its `more` is True, read on from the offset after its last message.
+
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        found: list[TopicMessage] = []
+        found = ResultList[TopicMessage](more=True)
         start, ago_ms = parse_start(from_)
         number, most = None, check_limit("limit", limit)
         if ago_ms is not None:
             number, start = await self._locate_time(ago_ms)
-        while len(found) < most:
+        if not most:
+            return ResultList(more=bool((await self._fetch(start, 1)).records))
+        while found.more and len(found) < most:
             fetched = await self._fetch(start, min(most - len(found), FETCH_RECORDS_MAX))
             if number not in (None, fetched.topic):
                 break  # The topic was deleted meanwhile.
             check_start(start, fetched.end, self.path)
             number = fetched.topic
             found += messages(fetched)
-            if fetched.next >= fetched.end:
-                break
+            found.more = fetched.next < fetched.end
             start = fetched.next
         return found
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Any, NamedTuple, Protocol, runtime_checkable
+from urllib.parse import unquote_to_bytes
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -250,6 +251,10 @@ def _resource_name(request: Request) -> str:
 
 
 def _parse_options[OptionsT: Options](request: Request, kind: type[OptionsT]) -> OptionsT:
+    try:
+        unquote_to_bytes(request.scope["query_string"]).decode()
+    except UnicodeDecodeError:  # Starlette would replace those bytes, and so change a message's key
+        raise BadRequest("an option in the URL is not UTF-8: encode other bytes as text, for example in base64") from None
     given = request.query_params.multi_items()
     options = dict(given)
     if len(options) < len(given):

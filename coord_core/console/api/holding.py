@@ -91,6 +91,7 @@ class SharedStatus(msgspec.Struct, frozen=True):
     holders: Annotated[list[Holder], Meta(description=f"In the order in which they got it, up to {_LISTED_MAX}.")]
     waiters: Annotated[list[Holder], Meta(description=f"The next one first, up to {_LISTED_MAX}.")]
     waiting: Annotated[int, Meta(ge=0, description="The number of all waiters.")]
+    holding: Annotated[int, Meta(ge=0, description="The number of all holders.")]
 
 
 class Kind[AcquireOptionsT: AcquireOptions]:
@@ -244,13 +245,15 @@ def _semaphore_status(state: SemaphoreState) -> SharedStatus:
         [*map(_to_holder_response, state.holders)],
         [*map(_to_waiter_response, state.waiters)],
         state.waiters_total,
+        state.holders_total,
     )
 
 
 def _read_write_status(state: ReadWriteState) -> SharedStatus:
     holders = [*map(_to_holder_response, state.holders)]
     limit = 1 if any(party.writes for party in state.holders) else state.holders_total
-    return SharedStatus(limit, state.holders_total, holders, [*map(_to_waiter_response, state.waiters)], state.waiters_total)
+    waiters = [*map(_to_waiter_response, state.waiters)]
+    return SharedStatus(limit, state.holders_total, holders, waiters, state.waiters_total, state.holders_total)
 
 
 def _acquire_permits(path: str, options: SemaphoreOptions, owner: Owner, wait_ms: int) -> SemaphoreAcquire:

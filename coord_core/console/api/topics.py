@@ -64,8 +64,10 @@ class Published(msgspec.Struct, frozen=True):
 
 class Message(Content, frozen=True, kw_only=True):
     offset: Annotated[int, Meta(ge=0, description="The place in the topic.")]
-    key: Annotated[str | None, Meta(description="What the message is about.")]
-    headers: Annotated[dict[str, str], Meta(description="What the publisher has added.")]
+    key: Annotated[str | None, Meta(description="What the message is about.  null: it has no key, or one that is not UTF-8.")]
+    key_base64: Annotated[str | None, Meta(description="The key, if it is not UTF-8.")]
+    headers: Annotated[dict[str, str], Meta(description="What the publisher has added, if the value is UTF-8.")]
+    headers_base64: Annotated[dict[str, str], Meta(description="The other headers.")]
     published_at: Annotated[str, Meta(description="For people: calculated from the clock of this machine.")]
 
 
@@ -73,6 +75,7 @@ class Messages(msgspec.Struct, frozen=True):
     messages: list[Message]
     next: Annotated[int, Meta(ge=0, description="Where to continue, as `offset` of the next request.")]
     end: Annotated[int, Meta(ge=0, description="The offset of the next message that is published.")]
+    more: Annotated[bool, Meta(description="Whether the topic has further messages now.")]
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -127,7 +130,7 @@ async def read(call: Call[ReadOptions]) -> Messages:
     if options.latest and options.group is not None and committed is None:
         # Otherwise the group's next request would start at a later end.
         await topic.commit(options.group, fetched.next - len(fetched.records))
-    return Messages([*map(_message_response, messages(fetched))], fetched.next, fetched.end)
+    return Messages([*map(_message_response, messages(fetched))], fetched.next, fetched.end, fetched.next < fetched.end)
 
 
 async def _position_of_free_group(topic: AsyncDistributedTopic, name: str) -> int | None:
@@ -164,10 +167,14 @@ def _no_topic_error(name: str) -> NotFound:
 
 def _message_response(message: TopicMessage) -> Message:
     text, base64 = text_or_base64(message.payload)
+    key, key_base64 = (None, None) if message.key is None else text_or_base64(message.key)
+    headers = {name: text_or_base64(value) for name, value in message.headers.items()}
     return Message(
         offset=message.offset,
-        key=None if message.key is None else message.key.decode(errors="replace"),
-        headers={name: value.decode(errors="replace") for name, value in message.headers.items()},
+        key=key,
+        key_base64=key_base64,
+        headers={name: value for name, (value, _) in headers.items() if value is not None},
+        headers_base64={name: value for name, (_, value) in headers.items() if value is not None},
         published_at=message.published_at.isoformat(timespec="milliseconds"),
         text=text,
         base64=base64,

@@ -13,6 +13,7 @@ from coord_core.console.plugins import Plugins
 from coord_core.console.search import ROWS
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import NotFound
+from coord_core.text import escaped_bytes
 
 #: Messages per page, and the maximum number of characters shown of each.
 MESSAGES, SHOWN_MAX = 20, 2_000
@@ -23,14 +24,14 @@ async def topics(visit: Visit) -> Page:
     prefix = visit.given("prefix").strip()
 
     async def ask(client: AsyncClient) -> Any:
-        found = await client.topics("/" + prefix.removeprefix("/"), ROWS + 1)
-        paths = [each.path for each in found[:ROWS] if each.groups]
+        found = await client.topics("/" + prefix.removeprefix("/"), ROWS)
+        paths = [each.path for each in found if each.groups]
         states = await asyncio.gather(*(client.topic(path).info() for path in paths))
         return found, dict(zip(paths, states, strict=True))
 
     found, states = await visit.ask(("topics", prefix), ask)
     lags = {path: max((group.lag for group in state.groups), default=0) for path, state in states.items() if state is not None}
-    return Page("topics", {"rows": found[:ROWS], "lags": lags, "is_cut": len(found) > ROWS, "prefix": prefix})
+    return Page("topics", {"rows": found, "lags": lags, "is_cut": found.more, "prefix": prefix})
 
 
 @page
@@ -68,12 +69,12 @@ def format_message(message: TopicMessage, plugins: Plugins) -> dict[str, Any]:
     try:
         text = payload.decode()
     except UnicodeDecodeError:
-        text = repr(payload[:SHOWN_MAX])[2:-1]
+        text = repr(payload)[2:-1]
     return {
         "offset": message.offset,
         "when": published_at,
-        "key": "" if message.key is None else message.key.decode(errors="backslashreplace"),
-        "headers": {name: value.decode(errors="backslashreplace")[:200] for name, value in list(message.headers.items())[:20]},
+        "key": "" if message.key is None else escaped_bytes(message.key),
+        "headers": {name: escaped_bytes(value) for name, value in message.headers.items()},
         "lines": text[:SHOWN_MAX].splitlines(),
         "left_out": max(0, len(text) - SHOWN_MAX),
         "bytes": len(message.payload),

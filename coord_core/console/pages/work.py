@@ -7,7 +7,7 @@ from typing import Any
 from starlette.routing import Route
 
 from coord_core.client.for_plugins import AsyncClient
-from coord_core.console.parked import ParkedKey, lots_of, parked_keys
+from coord_core.console.parked import ParkedKey, lots_of, may_be_cut, parked_keys
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import NotFound
 from coord_core.health.explain import WAIT_REASONS
@@ -22,14 +22,18 @@ ROWS = 50
 async def work(visit: Visit) -> Page:
     plugins = visit.plugins
 
-    async def read_lots(client: AsyncClient) -> tuple[Sequence[ListedLock], Sequence[ParkedKey]]:
-        lots = [row for row in await lots_of(client) if row.taken]
-        return lots, await parked_keys(client, [row for row in lots if plugins.of_lot(row.path) is None])
+    async def read_lots(client: AsyncClient) -> tuple[Sequence[ListedLock], Sequence[ParkedKey], bool]:
+        listed = await lots_of(client)
+        lots = [row for row in listed if row.taken]
+        own = [row for row in lots if plugins.of_lot(row.path) is None]
+        keys = await parked_keys(client, own)
+        return lots, keys, may_be_cut(listed, keys)
 
-    sections, problems, (lots, parked) = await asyncio.gather(
+    sections, problems, (lots, parked, is_cut) = await asyncio.gather(
         plugins.work(visit), plugins.problems(visit), visit.ask("lots", read_lots, fresh_s=2.0)
     )
-    return Page("work", {"sections": sections, "problems": problems, "lots": lots, "parked": parked, "rows": ROWS}, refresh_s=3)
+    facts = {"sections": sections, "problems": problems, "lots": lots, "parked": parked, "rows": ROWS, "is_cut": is_cut}
+    return Page("work", facts, refresh_s=3)
 
 
 @page

@@ -187,7 +187,7 @@ class Barriers(Claims[Barrier]):
             return BarrierState(0, (), 0)
         if isinstance(barrier, Failed):
             return barrier
-        named = first(queue(barrier), min(query.waiters_max, WAITERS_NAMED_MAX))
+        named = first(queue(barrier), min(query.waiters_max, WAITERS_NAMED_MAX), query.skip)
         return BarrierState(barrier.parties, tuple(map(self._describe_waiter, named)), len(queue(barrier)))
 
     def _describe_waiter(self, claim: Claim) -> LockParty:

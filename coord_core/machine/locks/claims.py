@@ -344,8 +344,9 @@ def sorting_row(resource: Queued) -> SortingRow | None:
     return resource.waiters.row() if type(resource.waiters) is SortedWaiters else None
 
 
-def first(claims: Iterable[Claim], limit: int) -> Iterable[Claim]:
-    return islice(claims, max(0, limit))
+def first(claims: Iterable[Claim], limit: int, skip: int = 0) -> Iterable[Claim]:
+    start = max(0, min(skip, NUMBER_MAX))
+    return islice(claims, start, start + max(0, limit))
 
 
 def claim_state(claim: Claim) -> tuple[Any, ...]:

@@ -481,18 +481,20 @@ class Locks(Claims[Lock]):
         return ListedLock(path, Lock.kind, 1, int(holder is not None), holder, len(queue(lock)), self._describe_closure(lock))
 
     def _query_info(self, query: LockInfo) -> LockState | Failed:
-        state = self._current_state(query.path, query.waiters_max, self._last_holders.of(query.path, self._entry.time_ms))
+        state = self._current_state(
+            query.path, query.waiters_max, self._last_holders.of(query.path, self._entry.time_ms), query.skip
+        )
         if isinstance(state, LockState) and self._entry.awaited_locks.is_awaited(query.path):
             return msgspec.structs.replace(state, has_parked=True)
         return state
 
-    def _current_state(self, path: str, waiters_max: int = 0, last: LastHolder | None = None) -> LockState | Failed:
+    def _current_state(self, path: str, waiters_max: int = 0, last: LastHolder | None = None, skip: int = 0) -> LockState | Failed:
         lock = self._names.find(path, Lock)
         if lock is None:
             return LockState(holder=None, waiters=(), waiters_total=0, last=last)
         if type(lock) is Failed:
             return lock
-        named = first(queue(lock), min(waiters_max, WAITERS_NAMED_MAX))
+        named = first(queue(lock), min(waiters_max, WAITERS_NAMED_MAX), skip)
         waiters = tuple(self._describe_holder_or_waiter(claim, order_of(lock, claim)) for claim in named)
 
         holder = None

@@ -61,7 +61,7 @@ class ReadWriteLocks(Semaphores):
         return msgspec.structs.replace(super().listed(path, lock), limit=limit, taken=holders)
 
     def _read_write_info(self, query: ReadWriteInfo) -> ReadWriteState | Failed:
-        state = self._query_info(SemaphoreInfo(query.path, query.holders_max, query.waiters_max, query.token))
+        state = self._query_info(SemaphoreInfo(query.path, query.holders_max, query.waiters_max, query.token, query.skip))
         if isinstance(state, Failed):
             return state
         holders, waiters = (

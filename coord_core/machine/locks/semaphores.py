@@ -456,8 +456,8 @@ class Semaphores(Claims[Semaphore]):
         holders: Sequence[Claim] | Any = semaphore.holders.values()
         if query.token:
             holders = [semaphore.holders[query.token]] if query.token in semaphore.holders else []
-        named = tuple(map(self._describe_holder_or_waiter, first(holders, min(query.holders_max, PARTIES_NAMED_MAX))))
-        waiting = first(queue(semaphore), min(query.waiters_max, PARTIES_NAMED_MAX))
+        named = tuple(map(self._describe_holder_or_waiter, first(holders, min(query.holders_max, PARTIES_NAMED_MAX), query.skip)))
+        waiting = first(queue(semaphore), min(query.waiters_max, PARTIES_NAMED_MAX), query.skip)
         waiters = tuple(self._describe_holder_or_waiter(claim, order_of(semaphore, claim)) for claim in waiting)
         counts = len(semaphore.holders), len(queue(semaphore))
         has_parked = self._entry.awaited_locks.is_awaited(query.path)

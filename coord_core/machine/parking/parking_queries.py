@@ -131,7 +131,9 @@ def listing(lot: Lot | None, query: ParkedList, now_ms: int) -> ParkedListing:
     if queue is None:
         return ParkedListing((), 0)
     limit = max(0, min(query.pieces_max, PIECES_NAMED_MAX))
-    return ParkedListing(tuple(_describe_waiting_message(piece, now_ms) for piece in queue.waiting[:limit]), len(queue.waiting))
+    start = max(0, query.skip)
+    pieces = queue.waiting[start : start + limit]
+    return ParkedListing(tuple(_describe_waiting_message(piece, now_ms) for piece in pieces), len(queue.waiting))
 
 
 def _describe_waiting_message(piece: Piece, now_ms: int) -> WaitingPiece:

@@ -286,6 +286,11 @@ TopicCreate chooses_age
 TopicConfigure only
 TopicPublish chooses_age
 TopicAppend chooses_age
+LockInfo skip
+SemaphoreInfo skip
+ReadWriteInfo skip
+BarrierInfo skip
+ParkedList skip
 """
 
 INTRODUCED: Mapping[int, str] = {

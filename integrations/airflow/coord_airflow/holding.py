@@ -44,7 +44,7 @@ def holders_of(client: Client, wanted: Mapping[str, Any], hint: Mapping[str, Any
         return
     if hint is not None and "token" in hint:
         yield from filter(None, [holder_of(client, {**wanted, "token": hint["token"]})])
-    yield from client.semaphore(wanted["semaphore"], wanted["limit"]).holders(500)
+    yield from client.semaphore(wanted["semaphore"], wanted["limit"]).holders()
 
 
 def session_of(client: Client, number: int) -> ListedDetached | None:

@@ -108,13 +108,14 @@ def test_truncated_list_is_marked_as_incomplete(cluster: Dev, client: coord_core
     for _ in range(101):
         client.topic("/cut/0").publish(b"")
     for words, note in {
-        ("locks", "show", "/cut/semaphore"): "only the first 1 of 2 holders are shown",
+        ("locks", "show", "/cut/semaphore"): "",
         ("elections", "show", "/cut/election", "--limit", "1"): "there are more candidates: use a greater --limit",
         ("elections", "show", "/cut/election", "--limit", "2"): "",
         ("topic", "ls", "/cut/", "--limit", "1"): "there are more: use a greater --limit or a longer PREFIX",
         ("topic", "ls", "/cut/", "--limit", "2"): "",
-        ("topic", "read", "/cut/0"): "there are more; to continue: coord topic read /cut/0 --from 100",
-        ("topic", "read", "/cut/0", "--from", "1"): "",
+        ("topic", "read", "/cut/0"): "",
+        ("topic", "read", "/cut/0", "--limit", "100"): "there are more; to continue: coord topic read /cut/0 --from 100",
+        ("topic", "read", "/cut/0", "--from", "1", "--limit", "100"): "",
     }.items():
         assert coord("--url", cluster.url, *words).stderr.strip() == note, words
 

@@ -56,6 +56,4 @@ async def test_all_keys_of_parked_messages_are_fetched_across_pages(
             found = tuple(key for key in keys if key.key > after)[:limit]
             return ParkingStatus("/lot", 5, 0, 0, None, len(keys), found)
 
-    found = await parking._fetch_keys(Lot(), limit)  # type: ignore[arg-type]
-    assert found is not None
-    assert found[1] == keys[:count]
+    assert [key async for page in parking._pages_of_keys(Lot(), limit) for key in page.keys] == keys[:count]

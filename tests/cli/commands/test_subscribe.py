@@ -56,7 +56,7 @@ def test_start_that_names_no_place_is_refused(cluster, client, group):
 def test_command_gets_the_payload_on_stdin_and_the_message_metadata_in_its_environment(
     cluster: Dev, client: coord_core.Client
 ) -> None:
-    """No shell interprets any of it, and only values with a zero byte are left out."""
+    """No shell interprets any of it, and values with a zero byte are in base64."""
     topic = client.topic("/told")
     topic.publish(b"one $(id)\n", {"content-type": "text", "by": "a b", "raw": b"\0"}, key="k 1")
     topic.publish(b"two\n")
@@ -65,7 +65,7 @@ def test_command_gets_the_payload_on_stdin_and_the_message_metadata_in_its_envir
     assert found.returncode == 0, found.stderr
     first, second = map(json.loads, found.stdout.splitlines())
     always = {"COORD_TOPIC": "/told", **{name: second[1][name] for name in ("COORD_URL", "COORD_GUARD")}}
-    headers = {"COORD_HEADER_CONTENT_TYPE": "text", "COORD_HEADER_BY": "a b"}
+    headers = {"COORD_HEADER_CONTENT_TYPE": "text", "COORD_HEADER_BY": "a b", "COORD_HEADER_RAW_BASE64": "AA=="}
     assert first == ["one $(id)\n", {**always, "COORD_OFFSET": "0", "COORD_KEY": "k 1", **headers}]
     assert second == ["two\n", {**always, "COORD_OFFSET": "1"}]
 

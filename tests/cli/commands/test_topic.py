@@ -24,6 +24,29 @@ def test_published_messages_are_read_back(cluster: Dev) -> None:
     assert "two" in topic(cluster, "read", "/cli").stdout
 
 
+def test_read_prints_all_messages_and_names_those_that_were_deleted(cluster: Dev) -> None:
+    with coord_core.connect(cluster.url) as client:
+        client.topic("/long").create(max_records=1_280)
+        for start in (0, 1_000):
+            client.topic("/long").publish_all(coord_core.OutgoingMessage(b"%d" % (start + number)) for number in range(1_000))
+    found = topic(cluster, "read", "/long", "--from", "0", output="plain")
+    assert found.stdout.split() == [str(number) for number in range(720, 2_000)]
+    assert "the messages 0 to 719 are missing" in found.stderr
+    assert "--from 1170" in topic(cluster, "read", "/long", "--limit", "450").stderr
+
+
+def test_binary_keys_and_headers_are_printed_without_loss(cluster: Dev) -> None:
+    keys = {b"\xff": r"\xff", rb"\xff": r"\\xff", "\x85é\t".encode(): r"\xc2\x85é\t", b"-": r"\x2d", None: "-"}
+    with coord_core.connect(cluster.url) as client:
+        for key in keys:
+            client.topic("/binary").publish(b"\xfe", {"text": "é", "raw": b"\x80"}, key)
+    lines = topic(cluster, "read", "/binary").stdout.splitlines()
+    assert [line.split("\t")[2:] for line in lines] == [[text, r"\xfe"] for text in keys.values()]
+    document = json.loads(topic(cluster, "read", "/binary", "--limit", "1", output="json").stdout)
+    assert (document["key"], document["key_base64"]) == (None, "/w==")
+    assert (document["headers"], document["headers_base64"]) == ({"text": "é"}, {"raw": "gA=="})
+
+
 def test_a_message_is_published_once_however_often_the_script_runs(cluster: Dev) -> None:
     """The second run prints the offset of the first one's message."""
     for _ in range(2):

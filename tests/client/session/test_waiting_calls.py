@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 import coord_core
-from coord_core.client import arguments
 from coord_core.client.session import calls, window_quota
 from coord_core.client.session.window_quota import BEHIND_MAX, WAITING_MAX
 from coord_core.errors import SessionClosed, Unavailable
@@ -137,36 +136,6 @@ async def test_all_parties_of_the_largest_barrier_can_be_tasks_of_one_client(fak
         meetings = await asyncio.gather(*(barrier.wait() for _ in range(PARTIES_MAX)))
     assert len({meeting.place for meeting in meetings}) == PARTIES_MAX
     await client.close()
-
-
-@pytest.mark.parametrize(
-    ("kind", "make", "take", "listing"),
-    [
-        ("locks.locks", lambda client: client.lock("/hot"), "acquire", "waiters"),
-        ("locks.semaphores", lambda client: client.semaphore("/hot", 1), "acquire", "waiters"),
-        ("locks.semaphores", lambda client: client.semaphore("/hot", 9), "acquire", "holders"),
-        ("groups.elections", lambda client: client.election("/hot"), "enter", "candidates"),
-    ],
-)
-async def test_warning_is_logged_if_the_cluster_truncates_a_list(
-    node: list[str], shell: Shell, kind: str, make, take: str, listing: str, monkeypatch: pytest.MonkeyPatch, caplog
-) -> None:
-    """Otherwise a program takes it for the whole list."""
-    most = "PARTIES_NAMED_MAX" if kind == "locks.semaphores" else "WAITERS_NAMED_MAX"
-    monkeypatch.setattr(f"coord_core.machine.{kind}.{most}", 1)
-    arguments._warn_truncated.cache_clear()
-    client = shell.connect(node)
-    taking = [shell.start(getattr(make(client), take)) for _ in range(3)]
-    look = getattr(make(client), listing)
-    async with asyncio.timeout(TIMEOUT_S):
-        while f"{listing}() returns only the first 1," not in caplog.text:
-            await shell.go(look, 20_000)
-    caplog.clear()
-    arguments._warn_truncated.cache_clear()
-    assert len(await shell.go(look, 1)) == 1
-    assert "returns only" not in caplog.text, "the caller has asked for no more"
-    await shell.close_all()
-    await asyncio.gather(*taking, return_exceptions=True)
 
 
 # --- which calls are sent ---------------------------------------------------------------------------------------------------------

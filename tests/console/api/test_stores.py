@@ -96,6 +96,16 @@ def test_reading_misses_no_message_and_leaves_a_group_to_its_consumer(consoles: 
     assert api("GET", path, group="mail").status == 409
 
 
+def test_binary_key_and_headers_are_not_changed(consoles: Consoles, name: str, client: coord_core.Client):
+    for _ in range(2):
+        client.topic(f"/{name}").publish(b"", {"text": "é", "raw": b"\x80"}, b"\xff")
+    found = consoles[0].call_api("GET", f"topics/{name}", limit=1)
+    (message,) = found["messages"]
+    assert (message["key"], message["key_base64"], found["more"]) == (None, "/w==", True)
+    assert (message["headers"], message["headers_base64"]) == ({"text": "é"}, {"raw": "gA=="})
+    assert consoles[0].call_api("POST", f"topics/{name}", b"x", key=b"\xff").status == 400
+
+
 def test_message_is_refused_if_its_lock_is_lost(consoles: Consoles, name: str):
     held = consoles[0].call_api("POST", f"locks/{name}/lock")
     fence = f"/{name}/lock:{held['token']}"

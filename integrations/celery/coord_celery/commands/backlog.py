@@ -30,7 +30,6 @@ from coord_core.protocol.pending import ListedCall
 
 #: What `paths.waiting_queue_of` appends to a path.
 _KEY_SUFFIX = re.compile(r" (next|[0-9a-f]{12})$")
-_HOLDERS_MAX = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +90,7 @@ class Holders:
         except errors.WrongType as error:
             if error.details.get("type") != "semaphore":
                 return set()
-            holders = self._client.semaphore(path, limit=1).holders(_HOLDERS_MAX)
+            holders = self._client.semaphore(path, limit=1).holders()
             return {party.owner.label for party in holders}
 
         if holder is None:

@@ -2,7 +2,8 @@
 
 import json
 import time
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Iterator
+from itertools import islice
 
 import click
 from celery import Celery
@@ -11,7 +12,7 @@ from coord_celery.cluster.paths import reservation_path, reservations_prefix
 from coord_celery.commands.backlog import Backlog, Selection
 from coord_celery.commands.call import GivenCall, call_options
 from coord_celery.commands.purge import delete
-from coord_celery.commands.table import table
+from coord_celery.commands.table import PAGE_ROWS, long_table
 from coord_celery.commands.tasks import ask
 from coord_celery.watching.monitoring.snapshot import Reserved, clear_reservation, reserved_keys
 from coord_core import AsyncClient
@@ -24,22 +25,30 @@ _task = click.argument("task", required=False)
 _key = click.argument("key", required=False)
 
 
-def keys_of(app: Celery, task_name: str | None = None, key: str | None = None, max_keys: int | None = None) -> list[Reserved]:
+def keys_of(app: Celery, task_name: str | None = None, key: str | None = None) -> list[Reserved]:
     """Return the reserved keys and pending calls of the app's project, or of one task, by task and key.  Raises `CoordError`."""
-    prefix = _prefix_of(task_name, key)
+    return sorted(_read_keys(app, task_name, key), key=lambda each: each.path)
+
+
+def _read_keys(app: Celery, task_name: str | None, key: str | None) -> Iterator[Reserved]:
+    """Yield them as they are read.  Each page is sorted."""
     project = app.coord_link.settings.project
 
-    async def read(client: AsyncClient) -> list[Reserved]:
-        found = list[Reserved]()
-        async with aclosing(reserved_keys(client, prefix)) as keys:
-            async for each in keys:
-                if each.resource.part != "windows" and not project.is_other(each.queued.project):
-                    found.append(each)
-                if len(found) == max_keys:
-                    break
-        return sorted(found, key=lambda each: each.path)
+    async def start(client: AsyncClient) -> AsyncIterator[Reserved]:
+        return reserved_keys(client, _prefix_of(task_name, key))
 
-    return ask(app, read)
+    async def read_page(_: AsyncClient) -> list[Reserved]:
+        page = list[Reserved]()
+        async for each in keys:
+            if each.resource.part != "windows" and not project.is_other(each.queued.project):
+                page.append(each)
+            if len(page) == PAGE_ROWS:
+                break
+        return page
+
+    keys = ask(app, start)
+    while page := ask(app, read_page):
+        yield from sorted(page, key=lambda each: each.path)
 
 
 def _selected_key(app: Celery, task_name: str | None, key: str | None, call: GivenCall | None) -> str | None:
@@ -74,16 +83,16 @@ def queue() -> None:
 @_key
 @call_options
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
-@click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of tasks.")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of tasks.  [default: all]")
 @click.pass_context
-def ls(ctx: click.Context, task: str | None, key: str | None, call: GivenCall | None, as_json: bool, limit: int) -> None:
+def ls(ctx: click.Context, task: str | None, key: str | None, call: GivenCall | None, as_json: bool, limit: int | None) -> None:
     """List the queued tasks, those of TASK, or the one with KEY or with these arguments."""
     key = _selected_key(ctx.obj.app, task, key, call)
-    found = keys_of(ctx.obj.app, task, key, limit + 1)
-    lines = map(_format_json, found[:limit]) if as_json else table(_COLUMNS, map(_format_row, found[:limit]))
-    for line in lines:
+    found = _read_keys(ctx.obj.app, task, key)
+    shown = islice(found, limit)
+    for line in map(_format_json, shown) if as_json else long_table(_COLUMNS, map(_format_row, shown)):
         click.echo(line)
-    if len(found) > limit:
+    if next(found, None) is not None:
         click.echo("there are more: use a greater --limit, or name a task", err=True)
 
 

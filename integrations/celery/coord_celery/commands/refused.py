@@ -8,7 +8,7 @@ from typing import Any
 import click
 from celery import Celery
 
-from coord_celery.commands.table import table
+from coord_celery.commands.table import long_table
 from coord_celery.waiting.parking import TaskRefused
 from coord_celery.waiting.refused import RefusedTask, RefusedTasks
 from coord_core.cli.durations import show_duration
@@ -33,16 +33,16 @@ def refused() -> None:
 
 @refused.command()
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line, with everything that the message contains.")
-@click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of tasks.")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of tasks.  [default: all]")
 @click.pass_context
-def ls(ctx: click.Context, as_json: bool, limit: int) -> None:
+def ls(ctx: click.Context, as_json: bool, limit: int | None) -> None:
     """List the refused tasks, the oldest first, and why they do not run."""
     tasks = _tasks(ctx.obj.app)
-    found = list(islice(tasks, limit))
-    lines = map(_format_json, found) if as_json else table(_COLUMNS, map(_format_row, found))
+    found = islice(tasks, limit)
+    lines = map(_format_json, found) if as_json else long_table(_COLUMNS, map(_format_row, found))
     for line in lines:
         click.echo(line)
-    if (left := len(tasks) - len(found)) > 0:
+    if limit is not None and (left := len(tasks) - limit) > 0:
         click.echo(f"{left} more: use a greater --limit", err=True)
 
 

@@ -37,10 +37,10 @@ def ask[T](app: Celery, read: Callable[[AsyncClient], Awaitable[T]]) -> T:
     return found
 
 
-def _read_overview(app: Celery, reports: Mapping[str, AppReport] | None = None) -> Overview:
+def _read_overview(app: Celery, reports: Mapping[str, AppReport] | None = None, *, reads_all: bool = False) -> Overview:
     topic, beat = app.coord_link.settings.events_topic, BeatSettings.read(app).path
     projects = Projects(schedules=() if beat.startswith("/celery/beat/") else (beat,), topics=(topic,) if topic else ())
-    found = ask(app, lambda client: Monitor(reports).read(client, projects))
+    found = ask(app, lambda client: Monitor(reports, reads_all=reads_all).read(client, projects))
     if found.is_cut:
         click.echo("the cluster has more locks or keys than are read, so some tasks are missing", err=True)
     return found
@@ -50,10 +50,12 @@ def _read_overview(app: Celery, reports: Mapping[str, AppReport] | None = None) 
 @click.argument("words", metavar="[WORD]...", nargs=-1)
 @call_options
 @click.option("--state", type=click.Choice([state.value for state in State]), help="Only tasks in this state.")
-@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number of tasks.")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of tasks.  [default: all]")
 @_json
 @click.pass_context
-def tasks(ctx: click.Context, words: tuple[str, ...], call: GivenCall | None, state: str | None, limit: int, as_json: bool) -> None:
+def tasks(
+    ctx: click.Context, words: tuple[str, ...], call: GivenCall | None, state: str | None, limit: int | None, as_json: bool
+) -> None:
     """List tasks with their states, the latest first.
 
     Each WORD is a part of a task's id, name, key, worker or exception.  With a call's arguments, the first WORD is the full name of
@@ -66,7 +68,7 @@ def tasks(ctx: click.Context, words: tuple[str, ...], call: GivenCall | None, st
     """
     name = words[0] if words else None
     key = None if call is None else call.key(ctx.obj.app, name)
-    overview = _read_overview(ctx.obj.app)
+    overview = _read_overview(ctx.obj.app, reads_all=True)
     found = [task for task in matching(overview.tasks, " ".join(words)) if state in (None, task.state)]
     if key is not None:
         found = _with_key(found, words[0], key)
@@ -74,7 +76,7 @@ def tasks(ctx: click.Context, words: tuple[str, ...], call: GivenCall | None, st
     columns = ("task", "key", "id", "state", "since", "worker", "detail")
     for line in (json.dumps(msgspec.to_builtins(task)) for task in shown) if as_json else table(columns, map(_format_row, shown)):
         click.echo(line)
-    if len(found) > limit:
+    if len(shown) < len(found):
         click.echo(f"these are {limit} of {len(found)}: use a greater --limit, or more words", err=True)
     if overview.unnamed:
         click.echo(f"{overview.unnamed} more tasks wait, whose ids are not known", err=True)

@@ -209,8 +209,12 @@ def _text_of(task: TaskInfo) -> str:
 class Monitor:
     """Keeps the index of each events topic from one `read` to the next.  Clients with different access tokens can share it."""
 
-    def __init__(self, reports: Mapping[str, AppReport] | None = None) -> None:
-        """`reports`: those that the caller has measured itself, by the name of the app.  They replace the stored ones."""
+    def __init__(self, reports: Mapping[str, AppReport] | None = None, *, reads_all: bool = False) -> None:
+        """`reports`: those that the caller has measured itself, by the name of the app.  They replace the stored ones.
+
+        `reads_all`: as in `Snapshot`.
+        """
+        self._reads_all = reads_all
         self._reports = reports or {}
         #: The histories by the full paths of namespace and topic, which include the client's namespace.
         self._histories = OrderedDict[tuple[str, str], History]()
@@ -227,7 +231,8 @@ class Monitor:
     async def _read_namespace(self, client: AsyncClient, path: str, projects: Projects, timeout: float | None) -> Namespace:
         is_readable = f"{path}/celery/".startswith(projects.readable)
         snapshot, schedules = await asyncio.gather(
-            take_snapshot(client, path, is_readable=is_readable), read_schedules(client, f"{path}/celery/beat/")
+            take_snapshot(client, path, is_readable=is_readable, reads_all=self._reads_all),
+            read_schedules(client, f"{path}/celery/beat/"),
         )
         for schedule_path in projects.schedules:
             if _namespace_of(schedule_path, projects) == path:

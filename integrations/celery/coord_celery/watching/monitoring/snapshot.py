@@ -52,6 +52,8 @@ PARKED_MAX = 50_000
 CONFIGURATIONS_MAX = 50
 #: Maximum number of concurrent requests to the cluster.
 _CONCURRENT_MAX = 500
+#: More than a cluster can have of anything.
+_NO_LIMIT = 2**40
 
 #: A route is stuck if its first call has been due for this many seconds, and is still its first one `_CONFIRM_S` later.  A call
 #: that has waited for its lock is long overdue for a moment.
@@ -235,6 +237,8 @@ class Snapshot:
     lots: list[ParkingStatus] = field(default_factory=list)
     #: The records of revoked tasks, by `revoked.record_path`.
     revocations: dict[str, Versioned] = field(default_factory=dict)
+    #: Whether to ignore `READ_MAX` and `PARKED_MAX`, for a command that lists all tasks once.
+    reads_all: bool = False
     #: Whether a listing was truncated at `READ_MAX`.
     is_cut: bool = False
     #: The last report of each app, by its name.
@@ -243,6 +247,10 @@ class Snapshot:
     outcomes: dict[str, Runs] = field(default_factory=dict)
     outcomes_since: dict[str, float] = field(default_factory=dict)
     changed_options: list[configuration.ChangedOption] = field(default_factory=list)
+
+    @property
+    def read_max(self) -> int:
+        return _NO_LIMIT if self.reads_all else READ_MAX
 
     @property
     def recorded_since(self) -> float:
@@ -278,12 +286,12 @@ class Snapshot:
         return path not in self.gates or self.gates[path].has_dispatcher
 
 
-async def take_snapshot(client: AsyncClient, namespace: str, *, is_readable: bool = True) -> Snapshot:
+async def take_snapshot(client: AsyncClient, namespace: str, *, is_readable: bool = True, reads_all: bool = False) -> Snapshot:
     """Read the state of one namespace.  Raises the errors of the client.
 
     `is_readable`: whether the client's access token is valid for it.  If not, listings are empty, but other queries are refused.
     """
-    snapshot = Snapshot(namespace, taken_at=time.time())
+    snapshot = Snapshot(namespace, taken_at=time.time(), reads_all=reads_all)
 
     # Read reserved keys, waiting tasks and held locks in this order, because a task passes through these stages in the same order.
     await _read_reservations(client, snapshot)
@@ -310,7 +318,7 @@ async def take_snapshot(client: AsyncClient, namespace: str, *, is_readable: boo
 
 async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str], snapshot: Snapshot | None = None) -> dict[str, ListedLock]:
     """Return up to `READ_MAX` resources by their paths, and mark the snapshot as truncated if there are more."""
-    listing = await client.list_locks(prefix, limit=READ_MAX, kinds=kinds)
+    listing = await client.list_locks(prefix, limit=READ_MAX if snapshot is None else snapshot.read_max, kinds=kinds)
     if snapshot is not None and listing.next is not None:
         snapshot.is_cut = True
     return {row.path.removeprefix(client.namespace): row for row in listing.rows}
@@ -442,7 +450,7 @@ async def _read_pending_calls(client: AsyncClient, snapshot: Snapshot) -> None:
     async with aclosing(_pending_keys(client, snapshot.namespace + paths.reservations_prefix(None))) as keys:
         async for key in keys:
             count += 1
-            if count > READ_MAX:
+            if count > snapshot.read_max:
                 snapshot.is_cut = True
                 return
             for reserved in _parse_pending_calls(key):
@@ -491,15 +499,15 @@ async def _read_waiting_tasks(client: AsyncClient, path: str, snapshot: Snapshot
     if not path.endswith("/waiting"):
         return
 
-    queues = await _list_queues(lot, status)
-    if status.keys_total > READ_MAX:
+    queues = await _list_queues(lot, status, snapshot.read_max)
+    if status.keys_total > snapshot.read_max:
         snapshot.is_cut = True
 
     # Decide how many ids to read from each queue.  The longest queues get their share of `PARKED_MAX` first.
     quotas = []
     remaining = PARKED_MAX
     for queue in sorted(queues, key=lambda queue: -queue.waiting):
-        quota = min(queue.waiting, PIECES_NAMED_MAX, remaining)
+        quota = queue.waiting if snapshot.reads_all else min(queue.waiting, PIECES_NAMED_MAX, remaining)
         quotas.append((queue, quota))
         remaining -= quota
 
@@ -514,10 +522,10 @@ async def _read_waiting_tasks(client: AsyncClient, path: str, snapshot: Snapshot
         await asyncio.gather(*reads)
 
 
-async def _list_queues(lot: AsyncParkingLot, first_page: ParkingStatus) -> list[ParkedKeyStatus]:
-    """Return the queues of a parking lot.  No further page is requested once there are `READ_MAX`."""
+async def _list_queues(lot: AsyncParkingLot, first_page: ParkingStatus, read_max: int) -> list[ParkedKeyStatus]:
+    """Return the queues of a parking lot.  No further page is requested once there are `read_max`."""
     queues = list(first_page.keys)
-    while 0 < len(queues) < min(first_page.keys_total, READ_MAX):
+    while 0 < len(queues) < min(first_page.keys_total, read_max):
         page = await lot.info(PIECES_NAMED_MAX, queues[-1].key)
         if page is None or not page.keys:
             break
@@ -549,7 +557,10 @@ async def _read_queue(
 
     if not quota:
         return
-    entries = [entry for entry in await lot.waiting(queue.key, quota) if not paths.is_spare(entry.id)]
+    waiting = await lot.waiting(queue.key, quota)
+    if waiting.more:  # a leader of 0.9.0 lists only one page
+        gate.unnamed += quota - len(waiting)
+    entries = [entry for entry in waiting if not paths.is_spare(entry.id)]
     for position, entry in enumerate(entries):
         snapshot.parked.append(Parked(entry.id, path, since=time.time() - entry.since, position=position))
 
