@@ -181,7 +181,7 @@ async def end_session(visit: Visit) -> Proposal:
 async def transfer_election(visit: Visit) -> Proposal:
     name, epoch = visit.given("name"), number(visit.given("epoch"), "epoch")
     election = visit.client.election(name)
-    leader, waiting = await election.leader(), await election.candidates(100)
+    leader, waiting = await election.leader(), await election.candidates()
     if leader is None or leader.epoch != epoch:
         raise NotHolder(f"Another candidate leads {name} by now: look at the election again")
     if not waiting:

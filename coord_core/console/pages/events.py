@@ -46,6 +46,7 @@ async def events(visit: Visit) -> Page:
     ]
     facts = {
         "happened": sorted(happened, key=lambda each: each[0], reverse=True)[:RECORDS_MAX],
+        "total": len(happened),
         "has_records": bool(records),
         "nodes_publish": any(each.node != CONSOLE for each in records),
         "topic": topic,

@@ -15,7 +15,7 @@ from coord_celery.commands.call import GivenCall, call_options
 from coord_celery.commands.table import table
 from coord_celery.reservations.read_first import without_errors
 from coord_celery.watching.monitoring import room
-from coord_celery.watching.monitoring.history import indexed_key
+from coord_celery.watching.monitoring.history import TASKS_MAX, indexed_key
 from coord_celery.watching.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.watching.monitoring.problem import LEVELS, sentences, without_repeated_advice
 from coord_celery.watching.monitoring.projects import Projects
@@ -80,6 +80,9 @@ def tasks(
         click.echo(f"these are {limit} of {len(found)}: use a greater --limit, or more words", err=True)
     if overview.unnamed:
         click.echo(f"{overview.unnamed} more tasks wait, whose ids are not known", err=True)
+    histories = [history for namespace in overview.namespaces for history in namespace.histories.values()]
+    if any(history.is_topic_longer or len(history.tasks) >= TASKS_MAX for history in histories):
+        click.echo("older tasks are missing: `celery coord topic read` prints all events of coord_events_topic", err=True)
 
 
 @click.command()

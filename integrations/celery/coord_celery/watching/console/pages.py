@@ -188,7 +188,7 @@ class TaskPages:
             "rows": _ROWS,
             "keys": keys[:_ROWS],
             "keys_total": len(keys),
-            "exceptions": _failures_by_exception(tasks)[:_ROWS],
+            "exceptions": _failures_by_exception(tasks),
             "tasks": tasks[:_ROWS],
         }
         return Page("celery/kind", {"it": shared_context(overview) | context}, refresh_s=3)
@@ -205,6 +205,7 @@ class TaskPages:
         context = {
             "workers": sorted(workers, key=_worker_order),
             "former": sorted(former_workers, key=lambda row: -row[1].last)[:_TASK_ROWS],
+            "former_total": len(former_workers),
             "counts": Counter((task.namespace, task.worker, task.state) for task in overview.tasks),
             # A worker's name can be reused, so the key also has `since`.  For a lost task, that is when its worker was last seen.
             "lost": Counter((task.namespace, task.worker, task.since) for task in overview.by_state.get(State.LOST, ())),

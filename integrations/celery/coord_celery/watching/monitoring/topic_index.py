@@ -19,6 +19,8 @@ class TopicIndex(ABC):
     def __init__(self, events_max: int) -> None:
         """`events_max`: how many events a new index reads."""
         self._events_max = events_max
+        #: Whether the topic has more events than a new index reads.
+        self.is_topic_longer = False
         self._reading: asyncio.Task[None] | None = None
         self._reset(0, 0)
 
@@ -41,6 +43,7 @@ class TopicIndex(ABC):
         """
         state = await fetch_records(topic, LATEST, 1)
         start = max(state.earliest, state.end - self._events_max)
+        self.is_topic_longer = start > state.earliest
 
         # Rebuild the index after a gap in the events, or tasks whose last event was missed would seem to be running.
         if state.topic != self._topic_number or self._next_offset < start:
