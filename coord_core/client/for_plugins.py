@@ -103,7 +103,7 @@ def commit_without_rewind(subscription: Subscription[Any]) -> None:
     subscription._client.run(subscription._inner._commit_without_rewind)
 
 
-def own_topic[T: (AsyncDistributedTopic, DistributedTopic)](topic: T) -> T:
+def own_topic[T: AsyncDistributedTopic | DistributedTopic](topic: T) -> T:
     """Return the handle of a plugin's own topic.  Each publish with it makes the topic's age count as chosen, whatever it is.
 
     So a consumer group that nobody reads cannot make the topic grow, also if the topic is older than machine version 7.

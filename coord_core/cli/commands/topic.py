@@ -74,7 +74,7 @@ topic.add_command(subscribe)
 )
 @click.option("--update", is_flag=True, help="If the topic exists, change the limits that are given, and leave the others.")
 @pass_settings
-def create(settings: Settings, name: str, update: bool, **options: float | None) -> None:
+def create(settings: Settings, /, name: str, update: bool, **options: float | None) -> None:
     """Create the topic NAME, or change its limits.
 
     You do not have to create a topic: the first message does it, with the default limits.  Messages over a limit are deleted in
