@@ -70,7 +70,7 @@ def test_exit_does_not_wait_for_a_cluster_that_does_not_answer(monkeypatch):
 
     class Silent:
         def topic(self, _):
-            return SimpleNamespace(publish_all=lambda _: answered.append(answer.wait(60)))
+            return SimpleNamespace(_inner=SimpleNamespace(), publish_all=lambda _: answered.append(answer.wait(60)))
 
     class Link:
         role, settings = None, SimpleNamespace(events_topic="/events")
