@@ -24,7 +24,7 @@ from coord_core.client.resources.topic_data import messages as messages
 
 # Celery's event handlers take the same start positions as `subscribe`, and convert them in the same way.
 from coord_core.client.resources.topic_data import From as From
-from coord_core.client.resources.topic_data import check_start
+from coord_core.client.resources.topic_data import check_start as check_start
 from coord_core.client.resources.topic_data import parse_start as parse_start
 
 # The console shows a lock without knowing its kind, and shows and changes its pause.
@@ -114,8 +114,5 @@ def own_topic[T: AsyncDistributedTopic | DistributedTopic](topic: T) -> T:
 
 
 async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> TopicFetched:
-    """Fetch one batch of a topic's records, with its first and next offset.  Raises `InvalidRequest` if it ends before `start`."""
-    fetched = await topic._fetch(start, records_max)
-    if fetched.topic:
-        check_start(start, fetched.end, topic.path, "offset")
-    return fetched
+    """Fetch one batch of a topic's records, with its first and next offset."""
+    return await topic._fetch(start, records_max)

@@ -126,7 +126,8 @@ class ConsumerGroup:
             if not own.is_repeated:
                 with contextlib.suppress(CoordError):  # the session has ended, which has released the group
                     self._client.driver().submit_and_forget(release)
-            if isinstance(error, NotHolder) and session.attachment_id != claimed_by:
+            has_lost_session = self._is_lost or session.attachment_id != claimed_by
+            if isinstance(error, NotHolder) and has_lost_session:
                 raise SessionExpired("the session was lost, and the claim with it: claim the group again") from None
             raise
 
@@ -168,7 +169,8 @@ class ConsumerGroup:
             topic = topic or self._claimed_topic()
         sharing = self.sharing
         async with sharing.turn:
-            if consumer := sharing.consumer():
+            consumer = sharing.consumer()
+            if consumer is not None and consumer._must_release:
                 consumer._rewind()
             result: Committed = await self._apply_change(TopicCommit(self._full_path, self._name, offset, True, topic))
         return result.offset
@@ -180,6 +182,7 @@ class ConsumerGroup:
         `TopicCommit`.
         """
         if self._is_lost or token not in (0, self.token):
+            self._client.driver().session.check_usable()  # a client that has ended cannot claim the group again
             advice = "subscribe or claim it again, and read from its position"
             raise NotHolder(f"this process has lost the group {self._name}: {advice}", group=self._name)
         topic = topic or self._claimed_topic()

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from coord_core.client.for_plugins import AsyncDistributedTopic, TopicMessage, fetch_records, messages
+from coord_core.client.for_plugins import AsyncDistributedTopic, TopicMessage, check_start, fetch_records, messages
 from coord_core.console.api.contents import Content, text_or_base64
 from coord_core.console.api.endpoints import Body, Call, Endpoint, Options, Resource
 from coord_core.console.api.holding import Wait
@@ -116,6 +116,8 @@ async def read(call: Call[ReadOptions]) -> Messages:
     async with call.hang_up(options.wait) as hang_up:
         while True:
             fetched = await fetch_records(topic, start, options.limit)
+            if fetched.topic:
+                check_start(start, fetched.end, call.name, "offset")
             if fetched.records or clock() >= until_s or hang_up.done():
                 break
             if fetched.topic:

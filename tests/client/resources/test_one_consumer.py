@@ -78,6 +78,22 @@ async def test_former_consumer_does_not_undo_a_rewind(shell, node, topic, pause,
     assert await shell.go(topic.commit, "g", 1) == 1
 
 
+async def test_consumer_of_a_lost_session_cannot_commit_in_machine_version_6(shell, nodes, pause):
+    (server,) = await nodes.cluster("n1", hold_version=6)
+    topic = shell.connect([server.client_address]).topic("/t")
+    await publish(shell, topic, b"0", b"1")
+    messages = topic.subscribe(group="g", commit=False)
+    await next_of(shell, messages)
+    await shell.go(messages.commit)
+    message = await next_of(shell, messages)
+    pause()
+    await shell.retry(topic.publish, b"in the next session")
+    with pytest.raises(NotHolder):
+        await shell.go(topic.commit, "g", message)
+    await close(shell, messages)
+    assert await shell.retry(topic.committed, "g") == 1
+
+
 async def test_seek_moves_the_clients_own_consumer(shell, topic):
     messages = topic.subscribe("earliest", group="g")
     for _ in range(3):

@@ -255,6 +255,8 @@ def test_receiver_reads_a_topic_that_was_created_again_from_its_start(app):
         topic.publish_all(online("old-1", "old-2"))
         receiver.capture(limit=2, timeout=60)
         topic.delete()
+        with pytest.raises(TimeoutError):
+            receiver.capture(limit=1, timeout=0)
         topic.publish_all(online("new-1", "new-2", "new-3"))
         receiver.capture(limit=3, timeout=60)
     assert received_events == ["old-1", "old-2", "new-1", "new-2", "new-3"]

@@ -17,7 +17,7 @@ from coord_celery.events.event_types import warn_of_mistaken_types
 from coord_celery.events.records import Event, decode_strictly
 from coord_celery.events.settings import EventsSettings
 from coord_core.client.for_plugins import From
-from coord_core.errors import TimedOut
+from coord_core.errors import InvalidRequest, TimedOut
 
 logger = logging.getLogger("coord.celery")
 
@@ -44,6 +44,7 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
         self._from = start
         #: The id of the topic at the last read; 0 before the first one.  A recreated topic has a new id.
         self._number = 0
+        self._has_read = False
 
     def process(self, type: str, event: Event) -> Any:
         """Call the handler for the event's type, and run it to its end.  The method of a subclass can be async, too."""
@@ -66,7 +67,14 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
             if status is not None and status.number != self._number:
                 # If the topic was deleted and recreated, the old offset is meaningless, so read from the start.
                 self._from, self._number = "earliest" if self._number else self._from, status.number
-            messages = topic.read(self._from, _BATCH if limit is None else min(_BATCH, limit - seen))
+            try:
+                messages = topic.read(self._from, _BATCH if limit is None else min(_BATCH, limit - seen))
+            except InvalidRequest:
+                if not self._has_read or self._from == "earliest":
+                    raise
+                self._from = "earliest"  # the topic was deleted
+                continue
+            self._has_read = True
             if isinstance(self._from, timedelta):  # an age would stand for a later time at each read
                 self._from = status.end if status else 0
             for message in messages:
