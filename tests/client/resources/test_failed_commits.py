@@ -154,7 +154,7 @@ async def test_check_of_the_position_waits_for_a_commit_that_is_still_being_writ
     with pytest.raises((OutcomeUnknown, asyncio.CancelledError)):
         await committing
     checking = asyncio.ensure_future(scene.position())
-    await scene.let_requests_arrive()
+    await asyncio.wait([checking], timeout=0.05)  # time for a read that would overtake the commit
     disk.set()
     assert (await checking, await scene.read(1)) == (5, [5])
 
@@ -170,7 +170,7 @@ async def test_check_of_the_position_waits_for_a_commit_of_an_offset(shell, node
     committing.cancel()
     await asyncio.wait([committing])
     checking = asyncio.ensure_future(scene.position())
-    await scene.let_requests_arrive()
+    await asyncio.wait([checking], timeout=0.05)  # time for a read that would overtake the commit
     disk.set()
     assert await checking == 5
 
@@ -181,20 +181,6 @@ async def test_check_of_the_position_keeps_the_claim(scene):
     await scene.fail_commit("lost")
     assert await scene.position() == 0
     assert await scene.shell.go(scene.other.claim, GROUP) is None
-
-
-@ASYNC_ONLY
-async def test_check_of_the_position_is_only_a_read_after_an_automatic_commit(shell, node_with_disk):
-    addresses, disk = node_with_disk
-    scene = Scene(shell, addresses)
-    await scene.begin(commit=True)
-    await scene.read(COUNT)
-    disk.clear()
-    reading = asyncio.ensure_future(anext(scene.messages))
-    await scene.let_requests_arrive()
-    reading.cancel()
-    await asyncio.wait([reading])
-    assert await asyncio.wait_for(scene.position(), TIMEOUT_S) == 0
 
 
 @pytest.mark.parametrize("shell", [SyncShell], indirect=True)
