@@ -11,8 +11,8 @@ it sends the answers of the turn, and never advances it by more than has passed 
 from heapq import nsmallest
 
 from coord_core.machine import Machine, SessionView
-from coord_core.machine.base.versions import VERSION_TIMELINE
-from coord_core.protocol.commands import ExpireSession, Tick
+from coord_core.machine.base.versions import VERSION_MAX, VERSION_TIMELINE
+from coord_core.protocol.commands import ExpireSession, SetMachineVersion, Tick
 from coord_core.protocol.unions import Command
 from coord_core.types import SessionId
 
@@ -58,6 +58,13 @@ class Timeline:
         Call it again when they are applied, until it returns none.  An expiry has the time at which the lease ended, so the delays
         of the session's locks count from there.
         """
+        due = self._due_commands(machine)
+        if due and machine.version < VERSION_MAX:
+            # After an upgrade, the rules of this release decide what ends: they keep a topic's unread messages, for example.
+            return [(machine.time_ms, SetMachineVersion(VERSION_MAX))]
+        return due
+
+    def _due_commands(self, machine: Machine) -> list[tuple[int, Command]]:
         if machine.version < VERSION_TIMELINE:
             # Discard the stored lease deadlines: the release that wrote such a state may have renewed leases without storing them.
             self.time_ms, self._stored_ms, self.lease_ends = 0, 0, {}

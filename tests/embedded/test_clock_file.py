@@ -13,6 +13,7 @@ from coord_core.machine.base.bounds import TIMERS_FIRED_MAX
 from coord_core.protocol.commands import Attempt, HandOff, OpenDetached, OpenSession
 from coord_core.protocol.locks import LockAcquire, LockInfo
 from coord_core.protocol.messages import Ask, KeepAlive, KeptAlive, Redirect, Submit
+from coord_core.protocol.topics import TopicCommit, TopicInfo, TopicPublish
 from coord_core.protocol.values import ValueGet, ValueSet
 from coord_core.replica import Replica, ReplicaConfig
 from coord_core.wire.codec import encode_command
@@ -222,4 +223,15 @@ def test_clock_file_is_ignored_while_an_earlier_release_can_run_the_node(tmp_pat
     computer.hold("/a", 1_000)
     computer.restart(HOUR_MS)
     assert computer.lock("/a") == "held"
+    computer.file.close()
+
+
+def test_first_start_after_an_upgrade_keeps_the_unread_messages_that_have_aged_meanwhile(tmp_path):
+    computer = Computer(tmp_path / "clock", version=6)
+    session = computer.hold("/a", 1_000)
+    computer.do(session, TopicPublish("/orders", b"unread"))
+    computer.do(session, TopicCommit("/orders", "report", 0))
+    computer.restart(8 * 24 * HOUR_MS)
+    assert computer.lock("/a") == "free"
+    assert computer.request(Ask, TopicInfo("/orders")).answer.earliest == 0
     computer.file.close()
