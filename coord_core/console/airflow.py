@@ -44,6 +44,8 @@ class AirflowState:
     #: The sessions of tasks that hold locks.
     sections: Sequence[ListedSession]
     queues: Sequence[Queue]
+    #: Whether the cluster has more sessions, elections or queues than one read takes.
+    is_cut: bool
 
 
 class Airflow(Plugin):
@@ -81,6 +83,7 @@ class Airflow(Plugin):
             [row for row in elections.rows if _ELECTION_PATH.fullmatch(row.path) and row.holder is not None],
             [row for row in own.values() if row.holdings and row.detached and row.detached.name.startswith(client.namespace)],
             [queue for queue in queues if queue.tasks],
+            is_cut=any((elections.next, sessions.next, contended.next, longest[_QUEUES_MAX:])),
         )
 
 
