@@ -16,7 +16,7 @@ from coord_core.cli.own_node import OwnSecrets, addresses_of, own_config, own_co
 from coord_core.cli.settings import Settings
 from coord_core.client.token import Token, read_tokens
 from coord_core.client.url import DEFAULT_PORT, ClientUrl, check_namespace, parse_url
-from coord_core.config.secret import PROGRAM_PREFIX, program_token_of
+from coord_core.config.secret import ADMIN_TOKEN, PROGRAM_PREFIX, program_token_of
 from coord_core.config.stamps import ONCE, stamp_of
 from coord_core.config.validation import WILDCARDS, host_of
 from coord_core.errors import CoordError, InvalidConfig, InvalidUrl
@@ -51,8 +51,8 @@ class Target:
     def environment(self) -> dict[str, str]:
         """Return the environment variables with which a child process reaches the same cluster.
 
-        They name the token's file.  They contain a token only if COORD_URL of this process already did: one from --url or from a
-        pipe is left out.  --ttl and --timeout are for this process only.
+        They name the token's file.  They contain a token only if it is in COORD_URL of this process, or follows from
+        COORD_ADMIN_URL: one from --url or from a pipe is left out.  --ttl and --timeout are for this process only.
         """
         url = replace(self.url, token="", ttl_ms=self.given.ttl_ms, timeout_ms=self.given.timeout_ms)
         inherited_text, inherited = os.environ.get("COORD_URL", ""), ClientUrl(())
@@ -61,6 +61,8 @@ class Target:
         is_same_cluster = (set(inherited.addresses), inherited.tls) == (set(url.addresses), url.tls)
         if not url.token_file and (is_same_cluster or (inherited.token and inherited.token == self.url.token)):
             url = replace(url, token=inherited.token, token_file=inherited.token_file)
+        if not url.token and url.trust and ADMIN_TOKEN.fullmatch(self.url.token) and self.url.token == _admin_url().token:
+            url = replace(url, token=program_token_of(self.url.token))
         # Make the paths absolute, because the child may change its directory.
         files: dict[str, Any] = {name: os.path.abspath(file) for name in _FILE_OPTIONS if (file := getattr(url, name))}
         url = replace(url, **files)
@@ -144,19 +146,25 @@ def _with_admin_token(url: ClientUrl) -> ClientUrl:
 
     The nodes and the namespace stay, so COORD_ADMIN_URL never sends a command to another cluster than COORD_URL.
     """
-    admin = ClientUrl(())
-    with contextlib.suppress(InvalidUrl):
-        admin = parse_url(os.environ.get("COORD_ADMIN_URL", ""))
-    if not url.token and not url.token_file and url.trust and url.trust == admin.trust:
-        return replace(url, token=admin.token, token_file=admin.token_file)  # as in the command of `coord lock`
-    if not url.token.startswith(PROGRAM_PREFIX):
+    if url.token_file or (url.token and not url.token.startswith(PROGRAM_PREFIX)):
         return url
-    if url.token == program_token_of(admin.token):
-        return replace(url, token=admin.token)
+    admin = _admin_url()
+    is_same_cluster = url.token == program_token_of(admin.token) or (url.trust and url.trust == admin.trust)
+    if is_same_cluster and (admin.token or admin.token_file):
+        return replace(url, token=admin.token, token_file=admin.token_file)
+    if not url.token:
+        return url
     with contextlib.suppress(InvalidConfig):  # the URL works without the secret
         if own := own_secrets():
             return next((replace(url, token=each.token) for each in own.secrets if each.program_token == url.token), url)
     return url
+
+
+def _admin_url() -> ClientUrl:
+    """Return COORD_ADMIN_URL; a URL without nodes if there is no valid one."""
+    with contextlib.suppress(InvalidUrl):
+        return parse_url(os.environ.get("COORD_ADMIN_URL", ""))
+    return ClientUrl(())
 
 
 def _needs_node_credentials(url: ClientUrl, settings: Settings) -> bool:

@@ -18,6 +18,8 @@ PREFIX: Final = "coord-secret-"
 SECRETS_MAX: Final = 4
 #: The value of `trust` in a URL: a public key, in base32.
 TRUST: Final = re.compile(r"[a-z2-7]{53}")
+#: A secret's access token for administrators.  Those of `coord access add` are longer.
+ADMIN_TOKEN: Final = re.compile(r"[a-z2-7]{32}")
 #: The prefix of the access token for programs, by which people and commands tell it from the one for administrators.
 PROGRAM_PREFIX: Final = "use_"
 #: The prefix of a secret that ends with a checksum.  If such a secret is cut off, it cannot pass as one without a checksum.

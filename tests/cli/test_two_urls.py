@@ -11,6 +11,8 @@ import pytest
 from coord_core import AsyncClient, Detached
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
+from coord_core.cli.settings import Settings
+from coord_core.cli.target import target_of
 from coord_core.client.token import Token
 from coord_core.client.url import parse_url
 from coord_core.errors import PermissionDenied
@@ -67,6 +69,21 @@ async def test_commands_take_the_secret_or_the_admin_url_unless_an_option_names_
         monkeypatch.setenv(name, made[name])
     await coord("access", "ls")
     await coord("--url", made["COORD_URL"], "access", "ls", code=Exit.AUTH)
+
+
+async def test_admin_url_can_have_the_access_token_of_a_person(made, coord, monkeypatch):
+    anna = await coord("--url", made["COORD_ADMIN_URL"], "access", "add", "anna", "--role", "admin")
+    monkeypatch.setenv("COORD_URL", made["COORD_URL"])
+    monkeypatch.setenv("COORD_ADMIN_URL", anna.strip())
+    await coord("access", "ls")
+
+
+@pytest.mark.parametrize("names", [("COORD_URL", "COORD_SECRET"), ("COORD_URL", "COORD_ADMIN_URL"), ("COORD_ADMIN_URL",)])
+async def test_child_of_a_command_gets_the_url_for_programs(made, monkeypatch, names):
+    for name in names:
+        monkeypatch.setenv(name, made[name])
+    target = target_of(Settings(made[names[0]], is_shared_url=True))
+    assert target.environment() == {"COORD_URL": made["COORD_URL"]}
 
 
 async def test_admin_url_of_another_cluster_is_not_used(made, coord, monkeypatch):
