@@ -75,10 +75,11 @@ def guard_of_many(command: str) -> Iterator[CommandGuard]:
     """Fork a guard with its own process group.  Start commands in this group (`process_group=guard.pid`).
 
     The guard and the commands end with the context, and with this process.  Enter the context while this process has only one
-    thread.
+    thread.  If background processes have to be terminated after a success, it raises `CommandFailed`.
     """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if SIGCHLD was inherited as ignored, children could not be waited for
     guard = CommandGuard()
+    background = Background(guard.processes, command, STOP_SECONDS)
     linger = STOP_SECONDS
     try:
         yield guard
@@ -86,11 +87,13 @@ def guard_of_many(command: str) -> Iterator[CommandGuard]:
     finally:
         try:
             guard.leave_group()
-            for pause in Background(guard.processes, command, STOP_SECONDS).end(linger):
+            for pause in background.end(linger):
                 time.sleep(pause)
         finally:
             signal_group(guard.pid, signal.SIGKILL)
             guard.shut_down()
+    if background.was_terminated:
+        raise CommandFailed(128 + signal.SIGTERM)
 
 
 class Signals:

@@ -52,6 +52,14 @@ def test_start_that_names_no_place_is_refused(cluster, client, group):
         assert "Unix time" in found.stderr
 
 
+@pytest.mark.slow
+def test_subscriber_fails_if_it_has_terminated_background_work(cluster, client):
+    client.topic("/background").publish(b"")
+    found = subscribe(cluster, "/background", "--from", "earliest", "--limit", "1", "--", "sh", "-c", "sleep 600 &")
+    assert found.returncode == 128 + signal.SIGTERM
+    assert "terminating sleep" in found.stderr
+
+
 @pytest.mark.more
 def test_command_gets_the_payload_on_stdin_and_the_message_metadata_in_its_environment(
     cluster: Dev, client: coord_core.Client
