@@ -67,7 +67,8 @@ class Entry:
     def admits(self, new: Entry) -> bool:
         if new.job != self.job:
             return False
-        if new.stamp.task == self.stamp.task or self.stamp in _stamps.get():
+        is_same_task = self.stamp.task is not None and self.stamp.task == new.stamp.task
+        if is_same_task or self.stamp in _stamps.get():
             return True
         # A thread may run tasks that use a blocking handle.  They are kept apart, too.
         return self.job is not None and not self.stamp.has_running_task()

@@ -95,6 +95,17 @@ async def test_reentrant_lock_keeps_tasks_apart(shell, node):
 
 
 @ASYNC_ONLY
+async def test_async_reentrant_lock_keeps_apart_the_threads_that_send_calls_to_its_loop(shell, node):
+    lock, loop = shell.connect(node).lock("/a", reentrant=True), asyncio.get_running_loop()
+
+    def take_twice():
+        return [asyncio.run_coroutine_threadsafe(lock.try_acquire(), loop).result() for _ in range(2)]
+
+    assert all(await asyncio.to_thread(take_twice))
+    assert not any(await asyncio.to_thread(take_twice))
+
+
+@ASYNC_ONLY
 @pytest.mark.parametrize("run", [lambda call: call, asyncio.create_task, asyncio.shield], ids=["await", "task", "shield"])
 async def test_only_tasks_that_were_started_in_the_body_enter(shell, node, run):
     lock, is_held = shell.connect(node).lock("/a", reentrant=True), asyncio.Event()
