@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from coord_core.client.arguments import check_not_deferred, coroutine_function, no_generator_function
 from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.handle import Handle
-from coord_core.client.resources.lock_handle import AsyncGrant, Job, cancelled_error
+from coord_core.client.resources.lock_handle import AsyncGrant, Job, cancelled_error, own_block_error
 from coord_core.client.resources.value import AsyncDistributedValue
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
 from coord_core.errors import (
@@ -101,17 +101,19 @@ class PeriodicRun(Run):
         """Waiters poll, because a job cannot wait in the lock's queue.  So only real runs appear as holders."""
         if self._lock._is_held_by_this_job():
             raise InvalidRequest(f"this handle already holds {self._lock.path} in this thread or task, and would wait for itself")
-        cancellations, session = self._lock._cancellations, self._lock._client.driver().session
-        losses = session.losses
+        driver = self._lock._client.driver()
+        cancellations, losses = self._lock._cancellations, driver.session.losses
         grant = await self._try_acquire_lock()
         answered = clock()
+        if grant is None and self._lock._timeout_ms is None and await driver.blocks.is_caller_in_own_way(self._lock._full_path):
+            raise own_block_error(self._lock.path)
         while grant is None:
             pause = min(_POLL_INTERVAL_S_MIN + (clock() - self._start) / 4, _POLL_INTERVAL_S_MAX)
             await asyncio.sleep(min(pause, self._deadline - clock()))
             if self._lock._cancellations != cancellations:
                 raise cancelled_error(self._lock.path)
             self._lock._client.driver().blocks.check()
-            session.check_nothing_lost(losses)
+            driver.session.check_nothing_lost(losses)
             if clock() >= self._deadline:
                 if self._unavailable_reason:
                     raise TimedOut(f"{self._lock.path} {self._unavailable_reason}")

@@ -12,7 +12,6 @@ from coord_core.client.resources.candidacy import AsyncCandidacy, leave
 from coord_core.client.runtime import callers
 from coord_core.client.runtime.blocks import Block
 from coord_core.client.runtime.work import ThreadJobs
-from coord_core.client.tricks.forced_gc import collect_while
 from coord_core.errors import InvalidRequest, LeadershipLost, LockLost, LostError, OutcomeUnknown, TimedOut, Unavailable
 from coord_core.types import Epoch
 
@@ -105,8 +104,10 @@ class OneUse:
             )
         self.is_over = False
         try:
-            if timeout is None:
-                await _check_is_outside(election)
+            if timeout is None and await election._client.driver().blocks.is_caller_in_own_way(election._full_path):
+                raise InvalidRequest(
+                    f"this thread or task is inside lead() of {election.path}, and would wait for itself: lead only once"
+                )
             candidacy, epoch = await wait_until_elected(election, timeout)
         except BaseException:
             self.is_over = True
@@ -115,14 +116,6 @@ class OneUse:
         election._client.open_block(body, election.path, epoch, site, partial(_write_error, candidacy, epoch))
         candidacy._start_body(body, epoch)
         return candidacy, epoch
-
-
-async def _check_is_outside(election: AsyncDistributedLeaderElection) -> None:
-    """Raise `InvalidRequest` if the caller would wait for the end of its own `lead()`."""
-    own_blocks = partial(election._client.driver().blocks.of_caller, election._full_path)
-    await collect_while(lambda: bool(own_blocks()))  # the block may belong to a dropped generator
-    if own_blocks():
-        raise InvalidRequest(f"this thread or task is inside lead() of {election.path}, and would wait for itself: lead only once")
 
 
 class AsyncLeadership:

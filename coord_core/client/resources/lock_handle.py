@@ -38,7 +38,6 @@ from coord_core.client.runtime import callers
 from coord_core.client.runtime.blocks import Block
 from coord_core.client.runtime.driver import Driver, Turn
 from coord_core.client.session.session import BY_CLOSE, BY_LEASE, CallId, ClientSession, SessionState
-from coord_core.client.tricks.forced_gc import collect_while
 from coord_core.client.tricks.with_statement import INTERRUPTIONS, Hold, always_released, entering
 from coord_core.errors import (
     CoordError,
@@ -443,8 +442,9 @@ class AsyncLockHandle(Handle, ABC):
             driver.blocks.check()  # before `_can_acquire` forgets the lost grant of that block
             if not self._can_acquire(holder, site, operation):
                 return None
-        if operation.wait_ms is None and job is None and self._is_in_own_way(driver, operation):
-            return await self._acquire_in_own_block(driver, operation, entry)
+        waits_in_own_block = operation.wait_ms is None and job is None and driver.blocks.of_caller(self._full_path)
+        if waits_in_own_block and (grant := await self._acquire_in_own_block(driver, operation)) is not None:
+            return grant
         wanted, done_path = (operation, None) if job is None else self._request_for_job(operation, job)
         # Pass the job's key and not the task itself, so that the session does not keep an unreferenced task alive.
         call, future = driver.submit(wanted, caller=site.job)
@@ -467,25 +467,19 @@ class AsyncLockHandle(Handle, ABC):
         finally:
             del self._acquiring[holder]
 
-    def _is_in_own_way(self, driver: Driver, operation: Acquiring) -> bool:
-        """Return whether a wait could end only after a `with` block that the caller is in."""
-        own = driver.blocks.of_caller(self._full_path)
-        if own and type(operation) is SemaphoreAcquire:
-            return sum(block.permits for block in own) + operation.permits > operation.limit
-        return bool(own)
-
-    async def _acquire_in_own_block(self, driver: Driver, operation: Acquiring, entry: Hashable) -> AsyncGrant | None:
-        """Acquire without a wait for the caller's own block.  Raises `InvalidRequest` if that is not possible."""
-        # A second reader gets in unless a writer waits, and `set_limit` may have added permits.
+    async def _acquire_in_own_block(self, driver: Driver, operation: Acquiring) -> AsyncGrant | None:
+        """Acquire at once; None: the caller can wait for others.  Raises `InvalidRequest` if it would wait for itself."""
+        # A second reader gets in unless a writer waits, and a semaphore may have free permits.
         if type(operation) is not LockAcquire and (grant := await self._acquire(replace(operation, wait_ms=0))) is not None:
             return grant
-        await collect_while(lambda: self._is_in_own_way(driver, operation))  # the block may belong to a dropped generator
-        if not self._is_in_own_way(driver, operation):
-            return await self._acquire(operation, None, entry)
+        if not await driver.blocks.is_caller_in_own_way(self._full_path, await self._spare_permits(operation)):
+            return None
         advice = ", or make all its handles with reentrant=True" if type(operation) is LockAcquire else ""
-        raise InvalidRequest(
-            f"this thread or task is inside a `with` block of {self.path}, and would wait for itself: take it only once{advice}"
-        )
+        raise own_block_error(self.path, advice)
+
+    async def _spare_permits(self, operation: Acquiring) -> int:
+        """Return how many permits can be taken while `operation` is granted."""
+        return 0
 
     def _forget_lost_grants(self, new: HeldGrant) -> None:
         """Forget grants that were lost with an earlier session, if their task has ended or has acquired `new`.
@@ -787,6 +781,13 @@ def broken_error(path: str, token: FencingToken, by: Owner, reason: str) -> Lock
     """Return the error for the holder of a lock that an operator has broken."""
     who = by.describe()
     return LockLost(f"{path} was taken from token {token} by {who}: {reason}", token=token, broken_by=who, reason=reason)
+
+
+def own_block_error(path: str, advice: str = "") -> InvalidRequest:
+    """Return the error for a wait that could end only after a `with` block that the caller is in."""
+    return InvalidRequest(
+        f"this thread or task is inside a `with` block of {path}, and would wait for itself: take it only once{advice}"
+    )
 
 
 def cancelled_error(path: str) -> TimedOut:

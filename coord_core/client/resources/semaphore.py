@@ -22,6 +22,7 @@ from coord_core.protocol.semaphores import (
     SemaphoreSetLimit,
     SemaphoreState,
 )
+from coord_core.protocol.unions import Acquiring
 from coord_core.types import FencingToken
 
 
@@ -228,6 +229,14 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         number = FencingToken(check_int("token", token))
         query = SemaphoreInfo(self._full_path, 1, 0, number)
         return bool(number) and bool((await self._fetch_state(query)).holders)
+
+    async def _spare_permits(self, operation: Acquiring) -> int:
+        assert isinstance(operation, SemaphoreAcquire)
+        state = await self.state(0, 0)
+        if state.limit is None or state.limit < operation.permits:  # as after `set_limit(0)`: the next limit is not known
+            return operation.limit - operation.permits
+        limit = state.limit if state.set else min(state.limit, operation.limit)
+        return limit - operation.permits
 
     async def _query_holder(self, token: FencingToken) -> SemaphoreParty | None:
         query = SemaphoreInfo(self._full_path, 1, 0, token)

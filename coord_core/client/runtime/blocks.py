@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from coord_core.client.runtime import callers, reentry
 from coord_core.client.session.session import BY_CLOSE, BY_LEASE, ClientSession
 from coord_core.client.tricks import frames
+from coord_core.client.tricks.forced_gc import collect_while
 from coord_core.errors import LockLost
 from coord_core.protocol.commands import CloseAttachment, CloseSession, HandOff
 from coord_core.protocol.elections import ElectionResign
@@ -49,8 +50,8 @@ class Block:
     blocks: OpenBlocks | None = None
     #: Whether the lock or the leadership is lost.  That is final.
     is_lost = False
-    #: How many permits of a semaphore it holds.
-    permits = 0
+    #: How many permits it holds.  Only a semaphore has several.
+    permits = 1
     #: Whether a loss stops the work.  It does not if the block only has some of several permits.
     is_exclusive = True
     #: The task to cancel.  None: the body runs in a thread.
@@ -171,6 +172,18 @@ class OpenBlocks:
             return found
         site = callers.call_site_of(callers.caller())
         return [block for block in found if callers.is_same_job(block.site, site)]
+
+    async def is_caller_in_own_way(self, path: str, spare_permits: int = 0) -> bool:
+        """Return whether a wait for `path` could end only after a block that the caller is in.
+
+        `spare_permits`: how many permits of a semaphore these blocks can hold, and still leave enough for the wait.
+        """
+
+        def is_in_way() -> bool:
+            return sum(block.permits for block in self.of_caller(path)) > spare_permits
+
+        await collect_while(is_in_way)  # the block may belong to a dropped generator
+        return is_in_way()
 
     def _concerns(self, block: Block) -> bool:
         blocks = block.blocks

@@ -166,6 +166,8 @@ PAIRS = {
     "inner is reentrant": lambda client: (client.lock("/a"), client.lock("/a", reentrant=True)),
     "outer is reentrant": lambda client: (client.lock("/a", reentrant=True), client.lock("/a")),
     "attempt": lambda client: (client.lock("/a").if_free(), client.lock("/a")),
+    "once_per": lambda client: (client.lock("/a"), client.lock("/a").once_per(3600)),
+    "higher limit": lambda client: (client.semaphore("/a", 1), client.semaphore("/a", 2)),
     "semaphore": lambda client: (client.semaphore("/a", 1), client.semaphore("/a", 1)),
     "permits": lambda client: (client.semaphore("/a", 3, permits=2), client.semaphore("/a", 3, permits=2)),
     "writer": lambda client: (client.read_write_lock("/a").read(), client.read_write_lock("/a").write()),
@@ -191,6 +193,31 @@ async def test_own_block_leaves_room_for_free_permits_and_readers(shell, node):
     await nest(shell, client.read_write_lock("/b").read(), client.read_write_lock("/b").read())
     await shell.go(client.semaphore("/c", 1).set_limit, 2)
     await nest(shell, client.semaphore("/c", 1), client.semaphore("/c", 1))
+
+
+async def test_wait_for_the_own_permit_raises_under_a_limit_that_was_set(shell, node):
+    client = shell.connect(node)
+    await shell.go(client.semaphore("/a", 2).set_limit, 1)
+    with pytest.raises(InvalidRequest, match="would wait for itself"):
+        await nest(shell, client.semaphore("/a", 2), client.semaphore("/a", 2))
+
+
+@ASYNC_ONLY
+@pytest.mark.parametrize("limit", [0, 2], ids=["paused", "taken"])
+async def test_own_block_can_wait_for_the_permit_of_another_client(shell, node, limit):
+    client, other = shell.connect(node), shell.connect(node).semaphore("/a", 2)
+
+    async def make_room():
+        while not await other.waiters():
+            pass
+        await other.set_limit(3)
+
+    await other.acquire()
+    async with client.semaphore("/a", 2):
+        await other.set_limit(limit)
+        making_room = asyncio.create_task(make_room())
+        await client.semaphore("/a", 2).acquire()
+    await making_room
 
 
 @ASYNC_ONLY
