@@ -69,7 +69,7 @@ class AsyncResourceFactory:
                 was closed, ahead of all other waiters. "fence": take it at once and rely on the
                 fencing token.
             after_parked: Do not overtake work that is parked for this lock: while there is any,
-                `acquire` returns None although the lock is free.
+                `acquire` fails as after a timeout, although the lock is free.
             timeout: Seconds for which `with` waits for the lock, and `acquire` without a timeout
                 of its own; then they raise `TimedOut`. None waits without limit.
             order: Sorts the waiters that have one: a number, a date or a time. The smallest gets

@@ -30,6 +30,7 @@ from coord_core.errors import (
     CoordError,
     InvalidRequest,
     LimitExceeded,
+    LockLost,
     LostError,
     NotFound,
     NotHolder,
@@ -208,22 +209,23 @@ class AsyncJoinedMember:
 
     async def _update_now_or_later(self, rejoiner: Rejoiner, metadata: bytes, wait_ms: int) -> Sequence[Unacknowledged]:
         self._client.check_loop()
+        self._client.driver().blocks.check()
         _check_size(metadata)
         former, rejoiner.metadata = rejoiner.metadata, metadata
         try:
             if self._is_held():
                 return await self._update_metadata(metadata, wait_ms)
-        except (*OUTAGE_ERRORS, PermissionDenied):
-            if self._rejoiner is None:
-                raise
-            self._update_later()
         except asyncio.CancelledError:
             self._update_later()
             raise
-        except CoordError:
-            if rejoiner.metadata is metadata:
-                rejoiner.metadata = former
-            raise
+        except CoordError as error:
+            if isinstance(error, LockLost) or not isinstance(error, (*OUTAGE_ERRORS, PermissionDenied)):
+                if rejoiner.metadata is metadata:
+                    rejoiner.metadata = former
+                raise
+            if self._rejoiner is None:
+                raise
+            self._update_later()
         if wait_ms:
             raise OutcomeUnknown(f"the others in {self.path} may not know the metadata yet; the client sends it as soon as it can")
         return ()

@@ -651,7 +651,7 @@ class AsyncLockHandle(Handle, ABC):
         `held`: the grant that it got then; None if `__aenter__` was called without a statement. `error`: the exception of the body.
         """
         if held is None:
-            await self._release_at_end(error)
+            await self._release_at_end(self._grant_to_release(), error)
             return
         present = self._grant_held_by(held.holder)
         if present is None and self._reentrant:  # the body may have released the lock, and acquired it again
@@ -663,10 +663,7 @@ class AsyncLockHandle(Handle, ABC):
         if self._reentrant:
             self._client.leave_work(self.path, present.grant.token, callers.caller())
         with callers.ActingFor(present.holder):
-            await self._release_at_end(error)
-        # A release can succeed after a loss: if a break has waited for it, or if it is not the last one of a reentrant lock.
-        if error is None and (block := present.grant._block) is not None and block.is_lost:
-            raise block.error()
+            await self._release_at_end(present, error)
 
     async def _leave_grant(self, grant: AsyncGrant, error: BaseException | None) -> None:
         """Release `grant` at the end of its own `with` statement."""
@@ -686,7 +683,11 @@ class AsyncLockHandle(Handle, ABC):
             with callers.ActingFor(held.holder):
                 await self.release()
 
-    async def _release_at_end(self, error: BaseException | None) -> None:
+    async def _release_at_end(self, held: HeldGrant | None, error: BaseException | None) -> None:
+        """`held`: the grant that `release` will find.  `error`: the exception of the body."""
+        block = None if held is None else held.grant._block
+        # Make the error now, because the release forgets who has broken the lock.
+        lost = block.error() if block is not None and block.is_lost else None
         try:
             await self.release(wait=not isinstance(error, INTERRUPTIONS))
         except (OutcomeUnknown, LostError) as failure:
@@ -694,6 +695,9 @@ class AsyncLockHandle(Handle, ABC):
                 raise
             if not (isinstance(error, LockLost) and isinstance(failure, LockLost)):
                 logger.warning("releasing %s at the end of the `with` block: %s", self.path, failure)
+        # A release can succeed after a loss: if a break has waited for it, or if it is not the last one of a reentrant lock.
+        if error is None and lost is not None:
+            raise lost
 
     def _can_acquire(self, holder: Hashable, site: callers.CallSite, operation: Acquiring) -> bool:
         """Return whether `holder` can acquire something with this handle.

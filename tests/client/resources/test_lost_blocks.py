@@ -292,6 +292,44 @@ async def test_broken_lock_refuses_writes_but_not_releases(shell, node):
 
 
 @SYNC_ONLY
+@pytest.mark.parametrize("reentrant", [False, True])
+async def test_context_manager_that_wraps_a_lock_raises_after_a_break_that_has_waited(shell, node, reentrant):
+    lock, operator = shell.connect(node).lock("/x", reentrant=reentrant), shell.connect(node)
+
+    def work():
+        grant = lock.__enter__()
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(operator.lock("/x").break_, grant.token, "it hangs")
+            until(grant.broken)
+            with pytest.raises(LockLost, match="it hangs"):
+                lock.__exit__(None, None, None)
+
+    await shell.go(work)
+
+
+@SYNC_ONLY
+@pytest.mark.parametrize("loss", ["break", "lease"])
+async def test_member_does_not_keep_an_update_of_a_lost_block_for_later(shell, node, pause, loss):
+    client, operator = shell.connect(node), shell.connect(node)
+    member, refused = await shell.go(client.group("/g").join, b"in time"), []
+
+    def body(grant):
+        if loss == "break":
+            operator.lock("/x").break_(grant.token, "it hangs", force=True)
+        else:
+            pause()
+        until(lambda: not grant.is_held_locally())
+        with suppress(LockLost):
+            member.update(b"late")
+            return
+        refused.append(member._inner._rejoiner.metadata)
+
+    with pytest.raises(LockLost):
+        await shell.inside(client.lock("/x"), body)
+    assert refused == [b"in time"]
+
+
+@SYNC_ONLY
 async def test_write_of_a_former_leader_raises_both_errors(shell, node):
     client, other = shell.connect(node), shell.connect(node).election("/x")
 
