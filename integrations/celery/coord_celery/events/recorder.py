@@ -62,9 +62,9 @@ class Recorder:
         self.arrived: tuple[TaskDelivery | None, Details] = None, Details()
         self._holds_acks = settings.sync
         self._buffer = Buffer(settings.buffer)
-        self._client = AsyncClient(url, label=hostname)
-        self._topic = own_topic(self._client.topic(settings.topic))
         self._hostname, self._worker_id = hostname, worker_id
+        self._url, self._path = url, settings.topic
+        self._make_client()
         #: A forked child has a copy of this object, but not the thread.
         self._pid = os.getpid()
         self._thread: Thread | None = None
@@ -144,6 +144,10 @@ class Recorder:
         self._pending_acks.add(ack)
         hub.call_soon(partial(hub.spawn, run))
 
+    def _make_client(self) -> None:
+        self._client = AsyncClient(self._url, label=self._hostname)
+        self._topic = own_topic(self._client.topic(self._path))
+
     def _run(self) -> None:
         with contextlib.suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_loop) as runner:
             runner.run(self._publish_all())
@@ -152,9 +156,11 @@ class Recorder:
         loop, working = asyncio.get_running_loop(), asyncio.current_task()
         assert working is not None
         self._cancel = lambda: loop.call_soon_threadsafe(working.cancel)
-        async with self._client:
+        try:
             while items := await self._buffer.take(BATCH):
                 await self._publish(items)
+        finally:
+            await self._client.close()
 
     async def _publish(self, items: Sequence[Item]) -> None:
         """Publish the events among the items; then call the functions among them."""
@@ -163,15 +169,18 @@ class Recorder:
         _call_functions(items)
 
     async def _publish_batch(self, batch: list[OutgoingMessage]) -> None:
-        """Publish a batch, and try again until it succeeds.  Logs only the first error."""
-        is_logged = False
+        """Publish a batch, and try again until it succeeds.  Logs each kind of error once."""
+        logged: set[str] = set()
         while True:
             try:
                 await self._topic.publish_all(batch)
             except errors.CoordError as error:
-                if not is_logged:
+                if error.code not in logged:
                     logger.error("event recorder: cannot publish events, trying again: %s", error)
-                is_logged = True
+                logged.add(error.code)
+                if isinstance(error, errors.WrongCluster):  # the worker goes on with a new cluster, which only a new client accepts
+                    await self._client.close()
+                    self._make_client()
                 await asyncio.sleep(_RETRY_S)
             else:
                 return
