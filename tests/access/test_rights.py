@@ -78,6 +78,7 @@ NO_PATHS = {
     "TakeCalls.route",
     "TopicClaim.group",
     "TopicCommit.group",
+    "TopicConfigure.only",
     "TopicGroupDelete.group",
     "TopicList.after",
     "TopicList.namespaces",

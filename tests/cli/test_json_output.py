@@ -16,6 +16,7 @@ from coord_core.client.bus.bus import BusInstance
 from coord_core.client.operators.access import KnownName
 from coord_core.client.operators.airflow_claims import Claim, ClaimsStart
 from coord_core.client.operators.listing import SessionListing
+from coord_core.client.resources.listed import ResultList
 from coord_core.client.resources.parking import ParkingStatus
 from coord_core.client.resources.topic_data import TopicListed, TopicMessage, TopicStatus
 from coord_core.health.document import document
@@ -62,7 +63,7 @@ def test_filled_record_is_written_as_json(record, convert, capsys):
 @pytest.mark.parametrize("command", ["sessions ls", "topic ls", "topic describe /a", "topic lag /a", "parking show /a --limit 1"])
 def test_command_prints_a_filled_response_as_json(command, machine, monkeypatch, capsys, shared_cluster):
     monkeypatch.setattr(AsyncClient, "list_sessions", AsyncMock(return_value=replace(filled(SessionListing), next=None)))
-    monkeypatch.setattr(AsyncClient, "topics", AsyncMock(return_value=[filled(TopicListed)]))
+    monkeypatch.setattr(AsyncClient, "topics", AsyncMock(return_value=ResultList([filled(TopicListed)])))
     monkeypatch.setattr("coord_core.AsyncDistributedTopic.info", AsyncMock(return_value=filled(TopicStatus)))
     monkeypatch.setattr("coord_core.AsyncParkingLot.info", AsyncMock(return_value=filled(ParkingStatus)))
     assert run(["--url", shared_cluster.url, "-o", "json", *command.split()]) == 0

@@ -211,7 +211,8 @@ def a_permit_is_used_beside_many_holders(log: Log, process: Process, count: int)
 def a_detached_session_takes_a_permit_beside_many_holders(log: Log, process: Process, count: int) -> Callable[[], Any]:
     for _ in range(count):
         process.taken(limit=count + 9)
-    return log.take_up(b"a").taken
+    detached = log.take_up(b"a")
+    return lambda: detached.taken(limit=count + 9)
 
 
 @scenario

@@ -100,7 +100,7 @@ def test_session_cleanup_does_not_speed_up_with_the_rate_of_log_entries() -> Non
 @pytest.mark.usefixtures("small")
 def test_acquire_recreates_a_semaphore_that_was_removed_with_its_last_ended_waiter() -> None:
     """Adjusting its limit removes the waiter, and with it the semaphore.  A grant of the removed one would stop every node."""
-    log = Log()
+    log = Log(version=6)  # later versions serve a waiter that is alone, whatever the limit was
     holder, dead, other = log.open(), holding(log, 3 * WORK_MAX), log.open()
     token = holder.taken(limit=2)
     assert dead.take(permits=2, limit=2) is None

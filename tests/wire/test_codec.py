@@ -162,7 +162,7 @@ def test_unknown_operation_is_refused_both_from_a_client_and_in_a_log_entry() ->
             decode(encoded)
 
 
-@pytest.mark.parametrize("query", [[9_999, "/l"], [1, "/l", 100, "more"]])
+@pytest.mark.parametrize("query", [[9_999, "/l"], [1, "/l", 100, 0, "more"]])
 def test_error_for_an_unknown_query_has_the_request_number(query: list[Any]) -> None:
     """So only that request is refused."""
     with pytest.raises(UnsupportedVersion) as refused:
