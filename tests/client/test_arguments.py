@@ -35,8 +35,11 @@ TIMEOUT_S = 60
 class Index:
     """An integer of a library, such as `numpy.int64`."""
 
+    def __init__(self, value: int = 1) -> None:
+        self._value = value
+
     def __index__(self) -> int:
-        return 1
+        return self._value
 
 
 class Float:
@@ -101,7 +104,7 @@ BOOLEAN = Kind((1, 0, None), ("no", b""))
 FUNCTION = Kind((), ("print", 5))
 RECORD = Kind((), ("record", 5))
 CHOICE = Kind((), ("neither", 5))
-START = Kind((Text("earliest"), Index(), 0.0, timedelta(1)), ("first", True, -1, 2**64))
+START = Kind((Text("earliest"), Index(0), 0.0, timedelta(1)), ("first", True, -1, 2**64))
 PAIR = Kind((), ("/path", ("/path",), ("/path", "1"), (5, 1)))
 MESSAGES = Kind((), ([b"x"], 5, b"x"))
 HEADERS = Kind(({Text("a"): Text("b")},), ([("a", "b")], {5: "a"}, {"a": 5}, {LONE_SURROGATE: "a"}))

@@ -77,7 +77,8 @@ def test_open_page_updates_when_an_operator_breaks_the_lock(cluster: Dev, url: s
         other.click("a:has-text('Break this lock')")
         other.fill("#reason", "it hangs")
         other.click("button.danger")
-        assert "free" in other.inner_text(".lead")
+        assert "backup has had it" in other.inner_text(".lead")  # the break waits for the holder
+        holder.close()
         page.bring_to_front()
         page.locator(".lead", has_text="free").wait_for()
         assert page.input_value("header input") == "typed"

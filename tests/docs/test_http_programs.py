@@ -467,7 +467,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         secret = Derived(made["secret"])
         (directory / "ca.pem").write_text(secret.authority)
         token = coord("--url", made["url"], "url", "--token-only").stdout.strip()
-        server, _, query = made["url"].partition("?")
+        server, _, query = made["admin_url"].partition("?")
         url = f"{server.rstrip('/')}{NAMESPACE}?{'&'.join(filter(None, (query, 'ttl=5m&timeout=1m')))}"
         command = tied_to_parent([*COORD, "server", "--quick-start", "--nodes", address, "--data-dir", str(directory / "data")])
         with subprocess.Popen(command, env=os.environ | {"COORD_SECRET": made["secret"]}) as node:

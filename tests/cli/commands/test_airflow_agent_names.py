@@ -175,7 +175,7 @@ async def test_agent_keeps_its_name_while_its_resignation_is_unconfirmed(fake, a
     await start_in_order(first, second)
     fake.refuses_resignations = True
     first.is_healthy = False
-    await until_async(lambda: any("keeps its name" in line for line in first.notes), "the agent waits for the confirmation")
+    await until_async(lambda: any("trying again" in line for line in first.notes), "the agent waits for the confirmation")
     assert first.is_candidate()
     assert second.waits_for_name()
     if end == "confirmed":

@@ -138,7 +138,7 @@ def test_hung_disk_does_not_block_the_command(tmp_path: Path, monkeypatch: pytes
 @pytest.mark.more
 async def test_configuration_errors_are_found(tmp_path: Path) -> None:
     file = tmp_path / "coord.toml"
-    file.write_text(f'name = "n1"\ndata_dir = "{tmp_path}/data"\nlissten = "{closed_address()}"\ntoken = "secret"\n')
+    file.write_text(f'name = "n1"\ndata_dir = "{tmp_path}/data"\nlissten = "{closed_address()}"\ntoken = "5f1c0d2e9b7a4c36a8d1"\n')
     file.chmod(0o644)
     facts = await examined(f"coord://{closed_address()}", own_node(file))
     (found,) = findings(facts, "settings")
