@@ -15,6 +15,7 @@ from typing import Any, cast
 from coord_core.client.client import AsyncClient
 from coord_core.client.resources.consuming import Consumer
 from coord_core.client.resources.topic_data import OutgoingMessage, TopicMessage
+from coord_core.client.runtime.blocks import OpenBlocks
 from coord_core.client.runtime.driver import Driver
 from coord_core.client.session.session import CallId, ClientSession, Outcome, SessionState
 from coord_core.client.session.subscriptions import Delivery
@@ -47,6 +48,7 @@ class SimulatedDriver:
         self._process = process
         self._loop = self.loop = loop
         self.iterated = weakref.WeakSet()
+        self.blocks = OpenBlocks(process.session, None, lambda: None)  # it stays empty: no consumer here holds a lock
 
     @property
     def session(self) -> ClientSession:
