@@ -176,7 +176,7 @@ class OutcomeUnknown(CoordError):
 
 
 class Unconfirmed(OutcomeUnknown, Unavailable):
-    """An operator's request may or may not have been applied, and can be repeated safely.
+    """An operator's request, or a try for a lock, may or may not have been applied, and can be repeated safely.
 
     It is also an `Unavailable`, so a program that only tries again needs no other handler.
     """

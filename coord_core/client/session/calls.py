@@ -33,7 +33,16 @@ from coord_core.client.session.settings import (
     SessionConfig,
 )
 from coord_core.client.session.window_quota import BEHIND_MAX, WAITING_MAX, RequestWindowQuota, waits
-from coord_core.errors import SESSION_LOST_TEXT, UNANSWERED_TEXT, Busy, CoordError, LostError, OutcomeUnknown, Unavailable
+from coord_core.errors import (
+    SESSION_LOST_TEXT,
+    UNANSWERED_TEXT,
+    Busy,
+    CoordError,
+    LostError,
+    OutcomeUnknown,
+    Unavailable,
+    Unconfirmed,
+)
 from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
 from coord_core.protocol.elections import ElectionEnter
@@ -547,7 +556,9 @@ def _outcome_if_unanswered(request: Request, reason: str, link: LeaderLink) -> O
     if isinstance(body, Waiting) and not isinstance(body, BarrierWait) and not is_try:
         return NotGranted(reason)
     known = link.last_error if link.last_error.by_cluster else _last_refusal(request, link)
-    if request.kind is Kind.ASK or is_try:
+    if is_try:  # it may hold the lock until its withdrawal arrives
+        return Unconfirmed(known.explain("the cluster did not answer in time, so the request is withdrawn"), reason=reason)
+    if request.kind is Kind.ASK:
         return Unavailable(known.explain("the cluster did not answer in time"), reason=reason)
     return OutcomeUnknown(known.explain(UNANSWERED_TEXT), reason=reason)
 

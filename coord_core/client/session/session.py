@@ -219,7 +219,7 @@ class ClientSession:
 
         The outcome is the operation's result or an error: `Unavailable`, `DiskFull` or `SessionExpired` (not applied), or
         `OutcomeUnknown`. An acquire that was sent and not answered in time is withdrawn. Its outcome is `NotGranted` if it
-        waits, and otherwise `Unavailable`. Raises `Busy`, and `SessionClosed`, `SessionExpired` or `AttachmentClosed` if this
+        waits, and otherwise `Unconfirmed`. Raises `Busy`, and `SessionClosed`, `SessionExpired` or `AttachmentClosed` if this
         client takes no more calls. Raises `InvalidRequest` or `LimitExceeded` if the operation cannot be sent; no other call is
         affected.
         """
