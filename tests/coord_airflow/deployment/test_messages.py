@@ -204,13 +204,17 @@ def test_paused_dags_get_the_messages_that_the_manual_says(sites: list[Site], ta
         old.api.parse_again("active")
         poll_slowly(lambda: len(watched_assets()) == (1 if is_paused else 3), "Airflow has updated the watchers")
 
+    def has_own_consumer() -> bool:
+        return any(group.owner is not None for group in topic.info().groups if group.name == "own")
+
     old.deploy("paused", PAUSED)
     publish_event(topic)
     poll_slowly(lambda: all(tasks.journal(name) for name in expected), "each DAG has the first message")
     pause(True)
-    poll_slowly(lambda: all(group.owner is None for group in topic.info().groups if group.name == "own"), "a watcher has stopped")
+    poll_slowly(lambda: not has_own_consumer(), "a watcher has stopped")
     publish_event(topic)
     pause(False)
+    poll_slowly(has_own_consumer, "the triggerer has started the watchers")
     publish_event(topic)
     poll_slowly(lambda: all("2" in tasks.journal(name) for name in expected), "each DAG has the last message")
     for name in expected:
