@@ -146,7 +146,8 @@ class SectionGuard:
         for lease in self._leases.values():
             client, session = self._get_client(lease.hook.coord_conn_id), lease.held["session"]["name"]
             while session not in self._present_in:
-                if retry_during_outage(partial(presence(client, session).read().acquire, _PRESENCE_TIMEOUT_S), self._slot):
+                acquire = partial(presence(client, session).read().acquire, _PRESENCE_TIMEOUT_S)
+                if retry_during_outage(acquire, self._slot) is not None:
                     self._present_in.add(session)
             try:
                 retry_during_outage(partial(lease.extend, client), self._slot)
