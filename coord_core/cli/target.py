@@ -61,7 +61,8 @@ class Target:
         is_same_cluster = (set(inherited.addresses), inherited.tls) == (set(url.addresses), url.tls)
         if not url.token_file and (is_same_cluster or (inherited.token and inherited.token == self.url.token)):
             url = replace(url, token=inherited.token, token_file=inherited.token_file)
-        if not url.token and url.trust and ADMIN_TOKEN.fullmatch(self.url.token) and self.url.token == _admin_url().token:
+        needs_token = not url.token and bool(url.trust)
+        if needs_token and ADMIN_TOKEN.fullmatch(self.url.token) and self.url.token == _admin_url().token:
             url = replace(url, token=program_token_of(self.url.token))
         # Make the paths absolute, because the child may change its directory.
         files: dict[str, Any] = {name: os.path.abspath(file) for name in _FILE_OPTIONS if (file := getattr(url, name))}
