@@ -56,7 +56,7 @@ class Founding:
 
     @property
     def notice(self) -> str:
-        """What people are told during the wait."""
+        """The text that the log and `coord status` show during the wait."""
         return f"{FIRST_START} {self.wait_s:g} s at its first start, in case programs still hold locks of an earlier one"
 
 

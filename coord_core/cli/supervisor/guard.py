@@ -188,8 +188,10 @@ def _run_guard(
         _detach_from_parent(pipe, leads_group=group == os.getpid())
         processes = CommandProcesses(group, os.getpid(), adopter)
         is_orphaned = _enforce_deadline(shared, processes, pipe)
-        if is_orphaned and end_session is not None and shared.session and _has_ended(processes):
-            end_session(int(shared.session))
+        if is_orphaned and end_session is not None:
+            is_session_unused = shared.session and _has_ended(processes)
+            if is_session_unused:
+                end_session(int(shared.session))
     finally:
         os._exit(0)
 

@@ -686,7 +686,7 @@ class AsyncLockHandle(Handle, ABC):
     async def _release_at_end(self, held: HeldGrant | None, error: BaseException | None) -> None:
         """`held`: the grant that `release` will find.  `error`: the exception of the body."""
         block = None if held is None else held.grant._block
-        # Make the error now, because the release forgets who has broken the lock.
+        # Make the error now, because the release discards the record of the break.
         lost = block.error() if block is not None and block.is_lost else None
         try:
             await self.release(wait=not isinstance(error, INTERRUPTIONS))
