@@ -21,7 +21,7 @@ from typing import Any, Final
 from coord_core.config.model import LimitsConfig, RaftTimes, ServerConfig, SnapshotsConfig, StorageConfig, TlsConfig
 from coord_core.config.own_address import defaults_of, with_ports
 from coord_core.config.secret import SECRET
-from coord_core.config.text_files import Unreadable, read_text
+from coord_core.config.text_files import Unreadable, read_protected_text
 from coord_core.config.validation import faults_of, refuse
 
 ENVIRONMENT_PREFIX: Final = "COORD_"
@@ -182,7 +182,7 @@ def _settings_from_file(path: Path | None, faults: list[str]) -> Iterator[tuple[
     if path is None:
         return
     try:
-        table = tomllib.loads(read_text(path))
+        table = tomllib.loads(read_protected_text(path))
     except (Unreadable, tomllib.TOMLDecodeError) as error:
         faults.append(f"{path} cannot be read: {error}")
         return

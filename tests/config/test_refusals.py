@@ -66,6 +66,15 @@ def test_example_token_in_the_settings_is_refused(tmp_path, check):
     assert "is an example" in check("--config", tmp_path / "coord.toml")
 
 
+def test_configuration_file_that_all_users_can_change_is_refused(tmp_path, check):
+    """Anybody could put a token of their own into it."""
+    file = tmp_path / "coord.toml"
+    file.write_text('name = "n1"\ndata_dir = "/d"\n')
+    check("--config", file, code=Exit.OK)
+    file.chmod(0o666)
+    assert f"chmod o-w {file}" in check("--config", file)
+
+
 def test_check_warns_of_a_comment_that_was_a_token(tmp_path, check):
     (tmp_path / "token").write_text(f"#4f!x\n{TOKEN}\n")
     assert "release 0.9.0 has accepted" in check("--name=n1", "--data-dir=d", "--token-file", tmp_path / "token", code=Exit.OK)
