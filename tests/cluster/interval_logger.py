@@ -85,7 +85,7 @@ def kill(client: Client, path: str) -> None:
 def break_(client: Client, path: str) -> None:
     if holder := client.lock(path).holder():
         log_event("disturb", path, holder.token, time.monotonic())
-        client.lock(path).break_(holder.token, "drill", force=True)
+        client.lock(path).break_(holder.token, "drill", wait=False)  # as both releases write a forced break
 
 
 def after_a_pause(disturb: Callable[[Client, str], None], client: Client, path: str) -> None:

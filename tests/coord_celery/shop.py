@@ -17,8 +17,6 @@ from pathlib import Path
 from celery import Celery, current_task, signals
 from celery.exceptions import Reject
 from coord_celery import init_app, limited_task, singleton_task
-from coord_celery.messages.headers import ATTEMPT_HEADER
-from coord_celery.messages.task_message import TaskMessage
 from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
@@ -89,6 +87,8 @@ def signal_during_request(task, args, **_):
 
 def log_request(task):
     """Log the task's request, and the message that a worker would send again (`test_resent_message.py`)."""
+    from coord_celery.messages.task_message import TaskMessage  # workers of the previous release load this module, too
+
     request = task.request
     message = TaskMessage.of_run(request, {})
     headers = {name: value for name, value in message.headers.items() if not name.startswith("coord_") and name != "task"}
@@ -101,6 +101,8 @@ def log_request(task):
 
 def limit_at_last(name, *_):
     """Fail for the first five attempts as if the cluster did not answer."""
+    from coord_celery.messages.headers import ATTEMPT_HEADER  # as in `log_request`
+
     if (current_task.request.headers or {}).get(ATTEMPT_HEADER, 0) < 5:
         raise Unavailable("not yet")
     return 1

@@ -9,6 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -108,11 +109,24 @@ def released(commit: str, to: Path, *folders: str) -> Release:
     if subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False).returncode:
         pytest.skip(f"needs the commit {commit}: run `git fetch --unshallow`")
     archive = subprocess.run(
-        [*git, "archive", commit, "coord_core", "migrations", *folders], stdout=subprocess.PIPE, check=True
+        [*git, "archive", commit, "pyproject.toml", "coord_core", "migrations", *folders], stdout=subprocess.PIPE, check=True
     ).stdout
     to.mkdir()
     subprocess.run(["tar", "-x", "-C", str(to)], input=archive, check=True)
+    _write_metadata(to)
     return Release(to)
+
+
+def _write_metadata(release: Path) -> None:
+    """Give an unpacked release its own entry points.  Those of the installed one name modules that it may not have."""
+    project = tomllib.loads((release / "pyproject.toml").read_text())["project"]
+    folder = release / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info"
+    folder.mkdir()
+    (folder / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: {project['version']}\n")
+    lines = []
+    for group, points in project.get("entry-points", {}).items():
+        lines += [f"[{group}]", *(f"{name} = {target}" for name, target in points.items())]
+    (folder / "entry_points.txt").write_text("\n".join(lines))
 
 
 def next_release(to: Path, *, listed: bool = True) -> Release:
