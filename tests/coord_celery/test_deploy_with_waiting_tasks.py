@@ -113,8 +113,8 @@ class Deploy:
         ran = self.ran()
         assert [text for text, times in Counter(ran).items() if times > 1] == []
         for text, result in self.results.items():
-            # A call of `load` may take over another one's result, and a call of `sync` may be left to one that waits.
-            instead = {"load": self.ran("load"), "sync": [None]}.get(text.split()[0], [])
+            # A call of `load` or `sync` may take over another one's result.  An old worker ends a call of `sync` with None instead.
+            instead = {"load": self.ran("load"), "sync": [None, *self.ran("sync")]}.get(text.split()[0], [])
             assert (text in ran and result.result == text) or result.result in instead, (text, result.state, result.result)
         for names, limit in LIMITS.items():
             running = itertools.accumulate(1 if line["event"] == "start" else -1 for line in self.lines(*names))
@@ -185,7 +185,7 @@ def test_copy_and_later_calls_wait_for_a_run_of_the_other_release(shop, old, red
 
 
 @pytest.mark.parametrize(("first", "second"), [("old", "new"), ("new", "old")])
-def test_spare_of_the_other_release_runs_if_the_waiting_task_is_revoked(shop, old, first, second):
+def test_calls_behind_a_revoked_task_of_the_other_release_run_or_fail(shop, old, first, second):
     deploy = Deploy(shop, old)
     with contextlib.ExitStack() as workers:
         with deploy.all_limits_held():
@@ -195,8 +195,13 @@ def test_spare_of_the_other_release_runs_if_the_waiting_task_is_revoked(shop, ol
             waiting = deploy.results.pop(f"sync {first} 1")
             until(lambda: shop.app.control.revoke(waiting.id, destination=[name], reply=True, timeout=5), "the worker knows it")
         deploy.wait_served()
-        until(deploy.starts, "the spare runs")
-    assert (waiting.state, deploy.ran()) == ("REVOKED", [f"sync {first} 3"])
+        if first == "old":
+            until(deploy.starts, "the spare runs")
+    assert waiting.state == "REVOKED"
+    if first == "old":
+        assert deploy.ran() == ["sync old 3"]
+    else:  # the calls have joined the revoked task, and an old worker gives them its outcome
+        assert [result.state for result in deploy.results.values()] == ["FAILURE", "FAILURE"]
 
 
 @pytest.fixture

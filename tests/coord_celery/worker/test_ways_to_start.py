@@ -209,7 +209,8 @@ def check_duplicates(deployment, first):
     if caller not in ("test", "beat"):
         callers = 1 if caller == "task" else len(deployment.started)
         deployment.until(lambda: len(deployment.calls()) >= callers, "the workers have made their calls")
-        assert {task_id for ids in deployment.calls() for task_id in ids} == {first.task_id}
+        (task_id,) = {task_id for ids in deployment.calls() for task_id in ids}
+        assert (task_id == first.task_id) == (caller != "task")
         deployment.until(lambda: any(run.end for run in shop.runs_of("short")), "their other task runs")
     assert deployment.job.delay("gated").id == first.task_id
     message = shop.app.send_task("job", ("gated",))

@@ -49,9 +49,12 @@ job = declare_job(app)
 
 
 def call():
-    """Publish a short task, call the gated one twice, and report the ids of these two calls."""
+    """Publish a short task, make one call twice, and report the ids of these two calls."""
     job.delay("short")
-    ids = [job.delay("gated").id for _ in range(2)]
+    if "WAY_CALLER" in os.environ:
+        ids = [job.delay("gated").id for _ in range(2)]
+    else:  # the gated run is the caller, and a call with its own key would be its next run
+        ids = [job.apply_async(("later",), countdown=3600).id for _ in range(2)]
     with file("calls").open("a") as calls:
         calls.write(json.dumps(ids) + "\n")
 
