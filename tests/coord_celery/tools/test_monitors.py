@@ -195,8 +195,10 @@ def test_opentelemetry_has_one_more_span_for_a_waiting_task_in_the_same_trace(de
     until(lambda: states("running") == ["SUCCESS"] and states("waiting") == ["IGNORED", "SUCCESS"], "the spans of the runs end")
     until(lambda: states("debounced") == ["SUCCESS"], "the span of the debounced run ends")
     (caller,) = [span for span in records(depot, "span") if span["name"] == "caller"]
-    sent = [span["name"] for span in records(depot, "span") if span["parent_id"] == caller["context"]["span_id"]]
-    assert sent == [f"apply_async/{name}" for name in ("build", "rebuild", "rebuild", "refresh")], "the duplicate has no span"
+    sent = [span for span in records(depot, "span") if span["parent_id"] == caller["context"]["span_id"]]
+    # If the cluster keeps the duplicate in case its task is lost, it has a span too, with that task's id.
+    sent_ids = {span["attributes"]["messaging.message.id"] for span in sent}
+    assert sent_ids == {calls[name] for name in ("running", "holder", "waiting", "debounced")}
     assert {span["context"]["trace_id"] for span in records(depot, "span")} == {caller["context"]["trace_id"]}
     assert {span["status"]["status_code"] for span in records(depot, "span")} == {"UNSET"}
     assert "no existing span" not in depot.log() + depot.log("caller")
