@@ -319,7 +319,8 @@ def test_lingering_process_is_killed_and_reported_despite_the_quiet_option(shell
     )
     pid, asked = out.split()
     assert (code, asked, is_running(int(pid))) == (128 + signal.SIGTERM, "asked", False)
-    assert f"terminating stubborn (pid {pid})" in said
+    (line,) = [line for line in said.splitlines() if line.startswith("coord: terminating ")]
+    assert f"stubborn (pid {pid})" in line  # its `sleep` may be named before it
 
 
 @pytest.mark.more
