@@ -1,21 +1,29 @@
 """`SchedulerHealth`: checks for `coord airflow-agent` whether its deployment can run DAGs.
 
-Rule: a URL that the user has not given counts only once it has responded as Airflow does.  The agent may be unable to reach it, and
-must then work as it does without one.
+Rule: a deployment is healthy only if its URL says so.  An agent cannot tell a wrong URL from a dead Airflow, so it reports a URL
+that has never answered as an error.
 """
 
 import asyncio
 import json
+import logging
 import math
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from http.client import HTTPException
+from time import monotonic
 from urllib.error import HTTPError
 from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, build_opener
 
+from coord_core.text import escape_log
+
+logger = logging.getLogger("coord.airflow_agent")
+escape_log(logger.name)
+
 #: The deployment is unhealthy after this many failed checks in a row.
 FAILURES_MAX = 3
+#: Seconds between two errors in the log, while the URL has never answered.
+_ERROR_INTERVAL_S = 60.0
 _TIMEOUT_S = 10.0
 _RESPONSE_BYTES_MAX = 65_536
 
@@ -39,39 +47,50 @@ def is_http_url(url: str) -> bool:
 class SchedulerHealth:
     """Polls `url` every `interval` seconds while a caller waits.  Without a URL, the scheduler always counts as healthy."""
 
-    def __init__(self, url: str | None, interval: float, *, is_given: bool) -> None:
+    def __init__(self, url: str | None, interval: float) -> None:
         self._url = url
         self._interval = interval
-        self._is_url_confirmed = is_given
-        self._has_warned = False
-        # When `wait_healthy` last returned, by `time.monotonic`.
-        self._healthy_at_s = -math.inf
+        self._has_answered = False
+        # When the last error was logged, and when `wait_healthy` last returned, by `monotonic`.
+        self._logged_at_s = self._healthy_at_s = -math.inf
 
-    async def wait_healthy(self, report: Callable[[str], None]) -> None:
+    async def wait_healthy(self, report: Callable[[str], Awaitable[None]]) -> None:
+        """Wait until the scheduler is healthy.  `report` gets each new reason for waiting, and "" when the last one has ended."""
         reported = ""
-        while fault := await self._check_health(report):
+        while fault := await self._check_health():
+            if not self._has_answered:
+                self._log_error(fault)
             if fault != reported:
-                report(f"{fault}; this agent is no candidate until its scheduler is healthy")
+                await report(fault)
                 reported = fault
-            await asyncio.sleep(self._interval)
-        self._healthy_at_s = time.monotonic()
+            await asyncio.sleep(self._interval if self._has_answered else min(self._interval, _ERROR_INTERVAL_S))
+        self._healthy_at_s = monotonic()
+        if reported:
+            await report("")
 
-    async def is_still_healthy(self, report: Callable[[str], None]) -> bool:
+    async def is_still_healthy(self) -> bool:
         """Return whether the result of `wait_healthy` still holds.  It checks again only if the next check is due."""
-        if time.monotonic() < self._healthy_at_s + self._interval:
+        if monotonic() < self._healthy_at_s + self._interval:
             return True
-        return not await self._check_health(report)
+        return not await self._check_health()
 
-    async def wait_unhealthy(self, report: Callable[[str], None]) -> str:
+    async def wait_unhealthy(self) -> str:
         """Wait until the scheduler is unhealthy, and return the reason."""
         failures, fault = 0, ""
         while failures < FAILURES_MAX:
             await asyncio.sleep(self._interval)
-            fault = await self._check_health(report)
+            fault = await self._check_health()
             failures = failures + 1 if fault else 0
         return fault
 
-    async def _check_health(self, report: Callable[[str], None]) -> str:
+    def _log_error(self, fault: str) -> None:
+        if monotonic() >= self._logged_at_s + _ERROR_INTERVAL_S:
+            self._logged_at_s = monotonic()
+            advice = "Start Airflow, or pass a --health-url that this machine can reach without a login or a proxy"
+            logger.error("error: %s, so this agent cannot lead. %s", fault, advice)
+
+    async def _check_health(self) -> str:
+        """Return why the scheduler does not count as healthy, or "" if it does."""
         if self._url is None:
             return ""
         try:
@@ -80,12 +99,9 @@ class SchedulerHealth:
         except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
             if isinstance(error, HTTPError):
                 error.close()
-            fault = f"{self._url} does not report the scheduler's health ({str(error) or 'timed out'})"
-            if not (self._is_url_confirmed or self._has_warned):
-                self._has_warned = True
-                report(f"{fault}; until it does, the agent cannot notice a scheduler that hangs: see --health-url")
-            return fault if self._is_url_confirmed else ""
-        self._is_url_confirmed = True
+            what = "does not report" if self._has_answered else "has never answered with"
+            return f"{self._url} {what} the scheduler's health ({str(error) or 'timed out'})"
+        self._has_answered = True
         return "" if is_healthy else f"{self._url} reports that the scheduler is unhealthy"
 
 

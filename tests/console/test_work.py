@@ -65,6 +65,20 @@ async def test_work_page_shows_airflow_deployments_and_sections(nodes: Nodes, op
     assert re.search(r"Between two processes.* \d h", (await browser.get("/locks/show?name=/warehouse/orders")).text)
 
 
+async def test_console_shows_an_airflow_agent_that_is_no_candidate(nodes: Nodes, open_console):
+    await nodes.cluster("n1")
+    said = "south is no candidate in /airflow/leader: <url> has never answered"
+    async with coord_core.connect_async(nodes.url() + "/airflow") as agents:
+        for name, metadata in (("north", "north"), ("south", said)):
+            await agents.group("/airflow/deployments", label=name).join(metadata.encode())
+        browser = open_console()
+        first, work = await browser.get("/"), await browser.get("/work")
+    assert "An Airflow agent of south cannot lead" in first.text
+    assert "of north" not in first.text
+    for page in (first, work):
+        assert "&lt;url&gt; has never answered" in page.html
+
+
 @pytest.mark.parametrize("detached", [None, coord_core.Detached("/airflow/4711")])
 async def test_first_page_lists_waiting_airflow_tasks(nodes: Nodes, open_console, detached):
     await nodes.cluster("n1")

@@ -4,8 +4,8 @@ This process is the candidate, under the deployment's name.  The sensors in the 
 (`coord_airflow.sensors.leader`).  The agent does not need Airflow.
 
 Rule: only a signal, or a cluster that refuses the agent, ends this process.  While the cluster does not answer, the agent tries
-again.  After a lost session, it joins the group and the election again.  While the scheduler is unhealthy, it is no
-candidate (`airflow_health`), and leaves the name to the agent of another scheduler.  It stays in the group.
+again.  After a lost session, it joins the group and the election again.  Unless the scheduler is healthy, it is no
+candidate (`airflow_health`), and leaves the name to the agent of another scheduler.  It stays in the group, and says there why.
 
 The deployment's name is a lock below the election.  The agent is a candidate in the session that holds this lock, so it loses both
 at the same moment.  It releases the lock only when the cluster has confirmed that it is no candidate.  So two agents with the same
@@ -32,14 +32,16 @@ from coord_core.cli.names import ELECTION, GROUP
 from coord_core.cli.settings import Settings, pass_settings
 from coord_core.cli.supervisor.hooks import HOOK, Hooks
 from coord_core.cli.supervisor.leased_command import Signals
+from coord_core.client.operators.airflow_agents import DEFAULT_GROUP, agent_metadata
 from coord_core.client.operators.airflow_claims import ClaimsStart, record_start
-from coord_core.errors import CoordError, LostError, NotHolder, OutcomeUnknown, RetryableError
+from coord_core.errors import CoordError, LostError, NotHolder, OutcomeUnknown, RequestError, RetryableError
 from coord_core.protocol.base import LABEL_BYTES_MAX
 from coord_core.server.systemd import notify_systemd
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
     from coord_core.client.resources.election import AsyncDistributedLeaderElection
+    from coord_core.client.resources.group import AsyncJoinedMember
     from coord_core.client.resources.lock import AsyncDistributedLock
 
 
@@ -61,14 +63,20 @@ Examples:
   export AIRFLOW__API__BASE_URL=http://localhost:8080
   coord airflow-agent --election /airflow/leader --member prod-eu --on-lost 'logger prod-eu is standby'""",
 )
-@click.option("--election", type=ELECTION, required=True, help="The election of the deployments, as in LeaderSensor.")
+@click.option(
+    "--election",
+    type=ELECTION,
+    envvar="AIRFLOW__COORD__ELECTION",
+    required=True,
+    help="The election of the deployments, as in [coord] election or in LeaderSensor  [env: AIRFLOW__COORD__ELECTION]",
+)
 @click.option(
     "--member",
     envvar="AIRFLOW__COORD__DEPLOYMENT",
     required=True,
     help="Name of the deployment, as in its setting [coord] deployment  [env: AIRFLOW__COORD__DEPLOYMENT]",
 )
-@click.option("--group", type=GROUP, default="/airflow/deployments", show_default=True, help="Group that lists the running agents.")
+@click.option("--group", type=GROUP, default=DEFAULT_GROUP, show_default=True, help="Group that lists the running agents.")
 @click.option(
     "--ttl", type=DURATION, default="60s", show_default=True, help="Time until another deployment leads if this agent is killed."
 )
@@ -113,8 +121,8 @@ def airflow_agent(
     On SIGTERM, the agent runs --on-lost to its end and resigns, and another deployment leads at once.  If the agent is killed,
     another one leads after --ttl, and --on-lost does not run.  While the cluster does not answer, the agent tries again.
 
-    While Airflow's scheduler is unhealthy, the agent resigns in the same way.  It is a candidate again afterwards.  Without a
-    health URL, the agent cannot check the scheduler, and prints a warning.
+    The agent is a candidate only while its health URL reports a healthy scheduler; otherwise it resigns in the same way.  It does
+    not start without a health URL.  Until the URL has answered once, the agent logs an error each minute.
 
     Each deployment needs its own name, which all its agents use.  If another agent has the name, this one reports that on stderr.
     It waits until that agent stops, or resigns because its scheduler is unhealthy.
@@ -132,18 +140,15 @@ def airflow_agent(
 def _make_health_check(settings: Settings, url: str | None, interval: float) -> SchedulerHealth:
     if not interval:
         raise click.BadParameter("it must be greater than 0", param_hint="--health-interval")
-    if url is None:
-        default_url = url_from(os.environ)
-        if default_url is None:
-            settings.note(
-                "coord: the agent has no health URL, so this deployment can lead even if its scheduler stops or hangs. Pass"
-                " --health-url http://HOST:PORT/api/v2/monitor/health, or set AIRFLOW__API__BASE_URL to an http:// or https:// URL"
-                " without a password. '--health-url none' turns this warning off"
-            )
-        return SchedulerHealth(default_url, interval, is_given=False)
+    if url is None and (url := url_from(os.environ)) is None:
+        raise click.UsageError(
+            "the agent has no health URL, so its deployment would keep leading with a scheduler that has stopped. Pass"
+            " --health-url http://HOST:PORT/api/v2/monitor/health, or set AIRFLOW__API__BASE_URL to an http:// or https:// URL"
+            " without a password. To lead without a health check, pass '--health-url none'"
+        )
     if url != "none" and not is_http_url(url):
         raise click.BadParameter("use an http:// or https:// URL without a password, or 'none'", param_hint="--health-url")
-    return SchedulerHealth(None if url == "none" else url, interval, is_given=True)
+    return SchedulerHealth(None if url == "none" else url, interval)
 
 
 def _check_ttl(settings: Settings, ttl: float, min_remaining: float | None) -> None:
@@ -208,7 +213,7 @@ async def _participate_in_election(participation: Participation, client: AsyncCl
         await _retry_until_answered(participation, partial(election.on_election, elected, lost))
         participation.settings.note(f"coord: {participation.member} is a candidate in {participation.election}")
         notify_systemd("READY=1")
-        why = await _run_until_first_completes(participation.health.wait_unhealthy(report), _wait_name_lost(name))
+        why = await _run_until_first_completes(participation.health.wait_unhealthy(), _wait_name_lost(name))
         report(f"{why}; resigning")
         await lost()  # run the --on-lost hook before another agent becomes the leader
 
@@ -218,11 +223,11 @@ async def _participate_in_election(participation: Participation, client: AsyncCl
         await _wait_resigned(participation, client, election)
         await _release_name_lock(name)
 
-    async def take_turns(election: AsyncDistributedLeaderElection) -> None:
+    async def take_turns(election: AsyncDistributedLeaderElection, member: AsyncJoinedMember) -> None:
         while True:
-            await participation.health.wait_healthy(report)
+            await participation.health.wait_healthy(partial(_report_health, participation, member))
             await _retry_until_answered(participation, partial(_acquire_name_lock, participation, name))
-            if await participation.health.is_still_healthy(report):  # the wait for the name can take days
+            if await participation.health.is_still_healthy():  # the wait for the name can take days
                 await campaign_while_healthy(election)
             await withdraw(election)
 
@@ -235,11 +240,22 @@ async def _participate_in_election(participation: Participation, client: AsyncCl
                 participation,
                 lambda: client.group(participation.group).join(participation.member.encode(), timeout=0, rejoin=False),
             )
-            await _run_until_first_completes(member.wait_gone(), take_turns(election))
+            await _run_until_first_completes(member.wait_gone(), take_turns(election, member))
         except LostError as error:
             report(f"{error.message}; trying again")
         # Resign, because the client would otherwise campaign again, even without the lock on the deployment's name.
         await withdraw(election)
+
+
+async def _report_health(participation: Participation, member: AsyncJoinedMember, fault: str) -> None:
+    """Say in the log and in the group why this agent is no candidate.  `fault` is empty when the scheduler has recovered."""
+    if fault:
+        _report_waiting(participation, f"{fault}; this agent is no candidate until its scheduler is healthy")
+    metadata = agent_metadata(participation.member, participation.election, fault)
+    try:
+        await _retry_until_answered(participation, partial(member.update, metadata))
+    except RequestError as error:  # such as a removed member, or a full group: neither must keep a healthy deployment from leading
+        participation.settings.note(f"coord: could not update this agent's entry in {participation.group}: {error.message}")
 
 
 async def _record_first_leader(participation: Participation, client: AsyncClient) -> None:

@@ -1,4 +1,4 @@
 """Queries and commands for operators.
 
-`status`, `listing`, `access` and `airflow_claims` ask the cluster.  `oneshot` changes it without a session.
+`status`, `listing`, `access`, `airflow_agents` and `airflow_claims` ask the cluster.  `oneshot` changes it without a session.
 """

@@ -17,6 +17,7 @@ import pytest
 
 import coord_core
 from coord_core import Client
+from coord_core.cli import airflow_health
 from coord_core.cli.airflow_health import SchedulerHealth, url_from
 from coord_core.cli.exits import Exit
 from tests.support.dev_cluster import TIMEOUT_S, Dev, coord_in_process, running
@@ -34,8 +35,10 @@ SHORT = ("--ttl", "3s", "--min-remaining", "0.1s")
 
 
 def agent(cluster: Dev, election: str, member: str, *more: str, **how: Any) -> AbstractContextManager[subprocess.Popen[str]]:
+    """Run an agent.  It checks no health URL, unless `more` or its environment has one."""
     words = ("airflow-agent", "--election", election, "--member", member, "--group", f"{election}/up")
-    return running(cluster, *words, "--ttl", "1m", *more, **how)
+    health = () if "AIRFLOW__API__BASE_URL" in how.get("env", ()) else ("--health-url", "none")
+    return running(cluster, *words, *health, "--ttl", "1m", *more, **how)
 
 
 def open_hooks(said: Path) -> str:
@@ -84,7 +87,7 @@ def test_second_agent_with_the_same_name_does_not_campaign_until_the_first_exits
     """Sensors distinguish deployments by name, so the sensors of both deployments would pass."""
     with agent(cluster, "/a/name", "eu") as first:
         until(lambda: leading(client, "/a/name") == "eu", what="the first leading")
-        with agent(cluster, "/a/name", "eu", "--health-url", "none") as second:
+        with agent(cluster, "/a/name", "eu") as second:
             assert second.stderr is not None
             assert f"another agent has the name eu, on {socket.gethostname()}, process {first.pid}" in second.stderr.readline()
             assert not client.election("/a/name").candidates()
@@ -164,7 +167,7 @@ def test_agent_notifies_systemd_when_it_is_ready_and_when_it_stops(cluster: Dev,
 
 def test_ttl_with_which_sensors_would_wait_forever_is_refused(cluster: Dev) -> None:
     """The agent renews its lease every third of the TTL, so two thirds of it are always left."""
-    words = ("airflow-agent", "--election", "/a", "--member", "eu", "--ttl", "30s")
+    words = ("airflow-agent", "--election", "/a", "--member", "eu", "--health-url", "none", "--ttl", "30s")
     refused = coord_in_process("--url", cluster.url, *words, "--min-remaining", "20s")
     assert refused.returncode == Exit.USAGE
     assert "20 seconds is not less than two thirds of --ttl (30 seconds), so LeaderSensors would wait forever" in refused.stderr
@@ -172,13 +175,16 @@ def test_ttl_with_which_sensors_would_wait_forever_is_refused(cluster: Dev) -> N
 
 @pytest.mark.more
 def test_agent_warns_if_its_ttl_is_too_short_for_the_default_min_remaining_of_sensors(cluster: Dev, client: Client) -> None:
-    with running(cluster, "airflow-agent", "--election", "/a/short", "--member", "eu", "--ttl", "1s") as process:
+    with running(
+        cluster, "airflow-agent", "--election", "/a/short", "--member", "eu", "--health-url", "none", "--ttl", "1s"
+    ) as process:
         assert process.stderr is not None
         assert "unless its min_remaining is less than two thirds of --ttl (1 second)" in process.stderr.readline()
 
 
 def test_agent_without_a_name_is_refused(cluster: Dev) -> None:
-    assert coord_in_process("--url", cluster.url, "airflow-agent", "--election", "/a").returncode == Exit.USAGE
+    refused = coord_in_process("--url", cluster.url, "airflow-agent", "--election", "/a", "--health-url", "none")
+    assert (refused.returncode, "--member" in refused.stderr) == (Exit.USAGE, True)
 
 
 HEALTHY, UNHEALTHY = (json.dumps({"scheduler": {"status": status}}).encode() for status in ("healthy", "unhealthy"))
@@ -222,7 +228,7 @@ def test_agent_resigns_while_its_scheduler_is_unhealthy(cluster: Dev, client: Cl
         cluster, "/a/hangs", "eu", "--health-interval", "50ms", *hooks, env={**os.environ, "AIRFLOW__API__BASE_URL": airflow.url}
     ):
         until(said.exists, what="the first leading")
-        with agent(cluster, "/a/hangs", "us", "--health-url", "none") as second:
+        with agent(cluster, "/a/hangs", "us") as second:
             until(lambda: client.election("/a/hangs").candidates(), what="the second waiting")
             airflow.answers = [(200, UNHEALTHY)]
             until(lambda: leading(client, "/a/hangs") == "us", what="the second leading")
@@ -259,16 +265,6 @@ def test_agent_of_a_second_scheduler_leads_after_the_first_has_run_its_hook(
             assert leading_pid(client, "/a/two") == second.pid
 
 
-def stderr_until_elected(cluster: Dev, client: Client, variables: dict[str, str], *options: str) -> str:
-    """Run an agent with only these variables of Airflow until it leads, and return its messages."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("AIRFLOW")}
-    with agent(cluster, "/a/note", "eu", *options, env=environment | variables) as process:
-        until(lambda: leading_pid(client, "/a/note") == process.pid, what="the agent leading")
-        process.terminate()
-        return process.communicate(timeout=TIMEOUT_S)[1]
-
-
-@pytest.mark.more
 @pytest.mark.parametrize(
     "variables",
     [
@@ -280,19 +276,31 @@ def stderr_until_elected(cluster: Dev, client: Client, variables: dict[str, str]
     ],
     ids=["not set", "empty", "only a path", "password", "no scheme"],
 )
-def test_agent_without_a_health_url_warns_once_and_leads(cluster: Dev, client: Client, variables: dict[str, str]) -> None:
-    stderr = stderr_until_elected(cluster, client, variables)
-    assert stderr.count("no health URL") == 1
-    assert "--health-url" in stderr
-    assert "secret" not in stderr
+def test_agent_without_a_health_url_is_refused(cluster: Dev, variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "environ", {name: value for name, value in os.environ.items() if "AIRFLOW" not in name} | variables)
+    monkeypatch.setattr("coord_core.cli.commands.airflow_agent._run_agent", lambda *_: pytest.fail("the agent has started"))
+    refused = coord_in_process("--url", cluster.url, "airflow-agent", "--election", "/a", "--member", "eu")
+    assert refused.returncode == Exit.USAGE
+    assert "--health-url none" in refused.stderr
+    assert "secret" not in refused.stderr
 
 
 @pytest.mark.more
-def test_agent_does_not_warn_with_a_health_url_or_with_the_check_turned_off(cluster: Dev, client: Client, airflow: Airflow) -> None:
-    airflow.answers = [(200, HEALTHY)]
-    assert "health" not in stderr_until_elected(cluster, client, {}, "--health-url", "none")
-    assert "health" not in stderr_until_elected(cluster, client, {}, "--health-url", airflow.url)
-    assert "health" not in stderr_until_elected(cluster, client, {"AIRFLOW__API__BASE_URL": airflow.url})
+def test_agent_leads_only_after_its_health_url_has_answered(cluster: Dev, client: Client, airflow: Airflow) -> None:
+    """It takes all its settings from Airflow's variables.  Even with --quiet, it logs the error."""
+    airflow.answers = [(403, b"")]
+    settings = {"COORD__ELECTION": "/a/dead", "COORD__DEPLOYMENT": "eu", "API__BASE_URL": airflow.url}
+    environment = os.environ | {f"AIRFLOW__{name}": value for name, value in settings.items()}
+    group = client.group("/airflow/deployments")
+    with running(cluster, "--quiet", "airflow-agent", "--health-interval", "50ms", env=environment) as process:
+        [member] = until(lambda: [each for each in group.members() if each.metadata != b"eu"], what="the reason in the group")
+        fault = f"{airflow.url}/api/v2/monitor/health has never answered with the scheduler's health (HTTP Error 403: Forbidden)"
+        assert member.metadata.decode() == f"eu is no candidate in /a/dead: {fault}"
+        assert process.stderr.readline().startswith(f"coord: error: {fault}")
+        assert leading(client, "/a/dead") is None
+        airflow.answers = [(200, HEALTHY)]
+        until(lambda: leading(client, "/a/dead") == "eu", what="the agent leading")
+        assert [each.metadata for each in group.members()] == [b"eu"]
 
 
 def test_empty_health_url_is_refused(cluster: Dev) -> None:
@@ -305,19 +313,25 @@ def test_empty_health_url_is_refused(cluster: Dev) -> None:
 @pytest.mark.parametrize("bad", [(200, UNHEALTHY), (503, b""), (200, b"<html>"), (200, b"[]"), (200, b"{}")])
 async def test_scheduler_is_unhealthy_only_after_consecutive_failed_checks(airflow: Airflow, bad: tuple[int, bytes]) -> None:
     airflow.answers = [bad, bad, (200, b""), bad, bad, bad, (404, b""), (200, HEALTHY)]
-    health = SchedulerHealth(airflow.url, 0, is_given=True)
-    assert airflow.url in await health.wait_unhealthy(print)
+    health = SchedulerHealth(airflow.url, 0)
+    assert airflow.url in await health.wait_unhealthy()
     assert len(airflow.answers) == 2
 
 
-async def test_health_url_from_the_environment_is_ignored_until_its_first_healthy_response(airflow: Airflow) -> None:
-    """The URL can be that of a login page, and the agents of all deployments would resign."""
-    said: list[str] = []
-    airflow.answers = [*[(403, b"")] * 5, (200, HEALTHY), *[(502, b"")] * 3]
-    health = SchedulerHealth(airflow.url, 0, is_given=False)
-    await health.wait_healthy(said.append)
-    assert "502" in await health.wait_unhealthy(said.append)
-    assert len(said) == 1
+async def test_error_is_logged_each_minute_until_the_url_has_answered(
+    airflow: Airflow, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """An unhealthy scheduler is an answer: the URL is right."""
+    faults: list[str] = []
+    airflow.answers = [*[(200, b"<html>")] * 13, (200, UNHEALTHY), *[(502, b"")] * 7, (200, HEALTHY)]
+    monkeypatch.setattr(airflow_health, "monotonic", lambda: -10 * len(airflow.answers))
+
+    async def report(fault: str) -> None:
+        faults.append(fault)
+
+    await SchedulerHealth(airflow.url, 0).wait_healthy(report)
+    assert [record.levelname for record in caplog.records if "has never answered" in record.message] == ["ERROR"] * 3
+    assert [fault.split()[1:3] for fault in faults] == [["has", "never"], ["reports", "that"], ["does", "not"], []]
 
 
 async def test_health_check_is_cancelled_even_as_its_response_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -328,7 +342,7 @@ async def test_health_check_is_cancelled_even_as_its_response_arrives(monkeypatc
         return False
 
     monkeypatch.setattr(asyncio, "to_thread", respond)
-    waiting = asyncio.create_task(SchedulerHealth("unused", 0, is_given=True).wait_unhealthy(print))
+    waiting = asyncio.create_task(SchedulerHealth("unused", 0).wait_unhealthy())
     with pytest.raises(asyncio.CancelledError):
         await waiting
 

@@ -70,7 +70,7 @@ class Agent:
 
     def start(self):
         self.client = AsyncClient(f"coord://{','.join(self.cluster.addresses)}?ttl=10m&timeout=0.3s", label="eu")
-        health = SchedulerHealth(self.url, 0.002, is_given=True)
+        health = SchedulerHealth(self.url, 0.002)
         participation = airflow_agent.Participation(self, ELECTION, "/up", "eu", 600, health)
         hooks = Hooks(Settings(quiet=True), ELECTION, None, None, {})
         self.task = asyncio.create_task(airflow_agent._participate_in_election(participation, self.client, hooks))
