@@ -24,6 +24,8 @@ _FREED = "/airflow/freed/"
 #: Maximum length of such a list.  An interval that has dropped out counts as one that no run has claimed.
 _FREED_MAX = 100
 _FREED_TTL_S = 90 * 86_400.0
+#: Below this path, each DAG has a JSON object: for each deployment, the Unix time at which its latest claimed interval was due.
+_PROGRESS = "/airflow/progress/"
 #: Maximum number of claims that `later_intervals` reads.
 _LATER_MAX = 50
 #: The name that a scheduled run claims with `claim=True`.  The time is in UTC, so the order of the names is that of the intervals.
@@ -82,6 +84,27 @@ async def later_intervals(client: Any, dag_id: str, due: float) -> list[Claim]:
     last_path = client.namespace + CLAIMS + prefix + datetime.fromtimestamp(due, UTC).isoformat()
     listing = await list_claims(client, prefix, limit=_LATER_MAX, after=ListCursor(BY_NAME, last_path))
     return [claim for claim in listing.rows if _INTERVAL.fullmatch(claim.name)]
+
+
+async def record_progress(client: Any, dag_id: str, deployment: str, due: float) -> None:
+    """Record that a deployment has come to the interval that was `due` (Unix time).  Raises the errors of every write."""
+    value = client.value(_PROGRESS + dag_id)
+    while True:
+        found = await value.get()
+        version, latest = (0, {}) if found is None else (found.version, json.loads(found.value))
+        if deployment in latest and latest[deployment] >= due:
+            return
+        if await value.compare_and_set(version, json.dumps(latest | {deployment: due}).encode()):
+            return
+
+
+async def deployments_past(client: Any, dag_id: str, due: float) -> set[str]:
+    """Return the deployments that have claimed the interval that was `due` (Unix time), or a later one.  Raises `Unavailable`."""
+    found = await client.value(_PROGRESS + dag_id).get()
+    latest = {} if found is None else json.loads(found.value)
+    # Stored claims of 0.9.0 have no record of progress.
+    claiming = {claim.deployment for claim in await later_intervals(client, dag_id, due) if claim.deployment}
+    return claiming | {deployment for deployment, time in latest.items() if time >= due}
 
 
 async def free_claim(client: Any, name: str) -> Claim | None:

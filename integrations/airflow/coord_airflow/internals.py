@@ -26,7 +26,7 @@ NAMES = {
     **dict.fromkeys(("RuntimeTaskInstance", "TaskRunnerMarker"), _RUNNER),
     **dict.fromkeys(("DagContext", "TaskGroupContext"), f"{_DEFINITIONS}._internal.contextmanager"),
     **dict.fromkeys(("ContinuousTimetable", "OnceTimetable"), f"{_TIMETABLES}.simple"),
-    **dict.fromkeys(("CronPartitionTimetable", "EventsTimetable", "SkipMixin"), "airflow.sdk"),
+    **dict.fromkeys(("CronPartitionTimetable", "EventsTimetable", "MultipleCronTriggerTimetable", "SkipMixin"), "airflow.sdk"),
     "get_enclosing_loop": f"{_DEFINITIONS}._internal.loop",
     "DeltaMixin": f"{_TIMETABLES}._delta",
     "DependencyMixin": f"{_DEFINITIONS}._internal.mixins",
@@ -78,7 +78,7 @@ def is_plain_approval(kind: type) -> bool:
 
 
 def setting_of(timetable: Any, name: str) -> Any:
-    """Return the `delta` or the `expression` of a timetable, or None.  They are private outside of Airflow's SDK."""
+    """Return the `delta`, `expression` or `timetables` of a timetable, or None.  They are private outside of Airflow's SDK."""
     return getattr(timetable, name, None) or getattr(timetable, f"_{name}", None)
 
 

@@ -23,6 +23,7 @@ from typing import Any
 from airflow.sdk.exceptions import AirflowFailException
 
 from coord_airflow.internals import creation_time, is_a, setting_of
+from coord_airflow.leader_check import CLAIM_TTL_S
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -30,8 +31,12 @@ escape_log(__name__)
 
 _SCHEDULED_PREFIX = "scheduled__"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-#: A DAG that needs more claims gets a warning.  This is 1% of the values that a cluster can have.
-_MANY_CLAIMS = 10_000
+_DAY_S = 86_400
+CLAIM_TTL_S_MIN = 3600
+#: By default, a timetable has at most this many claims at a time.  That is 0.5% of the values that a cluster can have.
+_CLAIMS_PER_DAG = 5_000
+#: Only a copy of Airflow's database can repeat a run whose id was read from a clock, and such runs can be frequent.
+_UNIQUE_RUN_TTL_S = 3 * _DAY_S
 
 
 def claim_name(claim: str | bool, dag: Any, run: Any) -> str | None:
@@ -86,23 +91,31 @@ def has_repeatable_id(run: Any) -> bool:
     return re.search(r"T\d\d:\d\d:\d\d\.\d{6}", run.run_id) is None
 
 
-def warn_of_many_claims(dag: Any, ttl_s: float) -> None:
-    """Log a warning if a DAG that claims each interval needs much of the cluster's limit on values."""
-    timetable, per_day = _timetable(dag), 0.0
-    if is_a(type(timetable), "DeltaMixin"):
-        per_day = timedelta(days=1) / max(_EPOCH + setting_of(timetable, "delta") - _EPOCH, timedelta(seconds=1))
-    elif isinstance(expression := setting_of(timetable, "expression"), str):
-        from croniter import croniter  # type: ignore[import-untyped]
+def default_claim_ttl_s(dag: Any, run: Any) -> float:
+    """Return the seconds for which the cluster keeps the claim of a run's interval, so that a frequent DAG cannot fill it."""
+    if run.run_type != "scheduled":
+        return CLAIM_TTL_S if has_repeatable_id(run) else _UNIQUE_RUN_TTL_S
+    per_day = _runs_per_day(_timetable(dag))
+    if per_day * CLAIM_TTL_S / _DAY_S <= _CLAIMS_PER_DAG:
+        return CLAIM_TTL_S
+    return max(CLAIM_TTL_S_MIN, _CLAIMS_PER_DAG / per_day * _DAY_S)
 
-        fields = croniter.expand(expression)[0] if croniter.is_valid(expression) else []
-        counts = [size if field == ["*"] else len(field) for field, size in zip(fields, (60, 24, 31, 12, 7, 60), strict=False)]
-        per_day = math.prod(counts) / (31 * 12 * 7)
-    if (claims := per_day * ttl_s / 86_400) > _MANY_CLAIMS:
-        logger.warning(
-            "the DAG %s needs about %d claims, and all DAGs stop when a cluster has 1,000,000 values: give it a shorter claim_ttl",
-            dag.dag_id,
-            claims,
-        )
+
+def _runs_per_day(timetable: Any) -> float:
+    """Return the average, or 0 if it is not known."""
+    if is_a(type(timetable), "DeltaMixin"):
+        period: timedelta = _EPOCH + setting_of(timetable, "delta") - _EPOCH
+        return _DAY_S / max(period.total_seconds(), 1)
+    if is_a(type(timetable), "MultipleCronTriggerTimetable"):
+        return sum(map(_runs_per_day, setting_of(timetable, "timetables")))
+    expression = setting_of(timetable, "expression")
+    if not isinstance(expression, str):
+        return 0
+    from croniter import croniter  # type: ignore[import-untyped]
+
+    fields = croniter.expand(expression)[0] if croniter.is_valid(expression) else []
+    counts = [size if field == ["*"] else len(field) for field, size in zip(fields, (60, 24, 31, 12, 7, 60), strict=False)]
+    return math.prod(counts) / (31 * 12 * 7)
 
 
 def _timetable(dag: Any) -> Any:

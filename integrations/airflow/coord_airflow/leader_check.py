@@ -131,6 +131,27 @@ class LeaderCheck:
         advice = "If it has, mark this run as a success.  If not, clear it"
         return MustNotRun(f"{why}.  {advice}; see also `coord airflow-claims first --help`", is_claimed=True, fails=True)
 
+    async def record_progress(self, client: AsyncClient, due: float | None) -> None:
+        """Record that this deployment goes on to the interval that was `due` (Unix time).  The record outlasts the claim."""
+        from coord_core.client.operators.airflow_claims import record_progress
+
+        if due is not None:
+            deployment, dag_id, _ = json.loads(self.claimant)
+            await record_progress(client, dag_id, deployment, due)
+
+    async def check_expiry(self, client: AsyncClient, due: float | None, ttl_s: float) -> MustNotRun | None:
+        """Refuse an interval that was `due` (Unix time) so long ago that another deployment's claim may have expired."""
+        from coord_core.client.operators.airflow_claims import deployments_past
+
+        if due is None or due >= time.time() - ttl_s or await client.value(str(self.claim)).get() is not None:
+            return None
+        deployment, dag_id, _ = json.loads(self.claimant)
+        others = await deployments_past(client, dag_id, due) - {deployment}
+        if not others:
+            return None
+        why = f"{min(others)} may have done this interval, which is so old that its claim would have expired"
+        return MustNotRun(f"{why}.  If it has, mark this run as a success.  If not, clear it", is_claimed=True, fails=True)
+
     @property
     def _claim_name(self) -> str:
         return str(self.claim).removeprefix(CLAIMS)

@@ -14,8 +14,8 @@ escape_log(__name__)
 #: The id of the sensor that the policy adds.
 TASK_ID = "coord_leader"
 
-#: With these defaults, a waiting sensor needs neither a worker slot nor a triggerer.
-_DEFAULTS = {"claim": True, "on_unavailable": "wait", "mode": "reschedule", "deferrable": False, "poke_interval": 30, "retries": 3}
+#: The sensor needs no triggerer, and its claim has the same name whatever other sensors a DAG has.
+_DEFAULTS = {"claim": True, "deferrable": False}
 
 
 def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
@@ -23,8 +23,7 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
 
         dag_policy = leader_only("/airflow/leader")
 
-    `options`: arguments of `LeaderSensor`.  By default it has `claim=True`, and waits in the mode "reschedule", also while the
-    cluster does not answer.
+    `options`: arguments of `LeaderSensor`.
 
     A DAG that starts with its own sensor for `election` keeps it.  Only its other first tasks get the new one.
 

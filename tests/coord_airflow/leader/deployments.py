@@ -14,7 +14,7 @@ import coord_core
 from coord_core.client.operators import airflow_claims
 from tests.coord_airflow.leader.sensors import Sensor
 
-WAIT_MODES = pytest.mark.parametrize("how", [{}, {"deferrable": True}], ids=["poke", "deferrable"])
+WAIT_MODES = pytest.mark.parametrize("how", [{}, {"deferrable": True}], ids=["default", "deferrable"])
 
 
 def nightly(dag_id: str, **options: Any) -> DAG:

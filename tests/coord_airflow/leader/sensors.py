@@ -21,7 +21,7 @@ class Sensor:
         self.context = task_context(dag_id=dag.dag_id, run_id=run["run_id"], id=task_id, xcom_push=self.xcoms.__setitem__)
         events = options.pop("events", [])
         self.context |= {"dag": dag, "dag_run": SimpleNamespace(dag_id=dag.dag_id, consumed_asset_events=events, **run)}
-        self.sensor = LeaderSensor(**{"task_id": "leads", "election": "/leader", "member": member, "claim": True, **options})
+        self.sensor = LeaderSensor(**{"task_id": "leads", "election": "/leader", "member": member, **options})
         self.sensor._inspect_dag_run(self.context)
         self.why = ""
 

@@ -176,7 +176,7 @@ def test_copy_of_the_database_has_not_passed_the_sensor_and_records_no_outcome(
 )
 def test_interval_from_before_the_first_claim_runs_only_in_the_first_leader_or_when_cleared(campaign: Any, schedule: Any, due: Any):
     old, _ = campaign("old"), campaign("new")
-    assert Scheduled("old", due, schedule, claim="another DAG").check() == "passes"
+    assert Scheduled("old", due, dag=DAG("another", schedule=schedule)).check() == "passes"
     old.resign()
     refused = Scheduled("new", due, schedule)
     assert refused.check() == "fails"
@@ -197,24 +197,3 @@ def test_interval_whose_claim_may_have_expired_fails_after_a_takeover(client: co
     campaign("new")
     today = pendulum.today("UTC")
     assert [Scheduled("new", today.subtract(days=days)).check() for days in (100, 80)] == ["fails", "passes"]
-
-
-@pytest.mark.parametrize(
-    ("schedule", "options", "claims"),
-    [
-        ("* * * * *", {}, 129_600),
-        (timedelta(minutes=5), {}, 25_920),
-        ("*/2 8-17 * * 1-5", {}, 19_285),
-        ("* * * * *", {"claim_ttl": timedelta(days=2)}, None),
-        ("* * * * *", {"claim": "{{ ds }}"}, None),
-        ("* 3 1 * *", {}, None),
-        ("@hourly", {}, None),
-        (None, {}, None),
-    ],
-)
-def test_dag_that_needs_very_many_claims_gets_a_warning(caplog: Any, schedule: Any, options: dict[str, Any], claims: int | None):
-    with DAG("often", schedule=schedule) as dag:
-        task(lambda: None, task_id="load")()
-    leader_only("/leader", **options)(dag)
-    warnings = [record.getMessage() for record in caplog.records if record.name == "coord_airflow.intervals"]
-    assert [f"often needs about {claims} claims" in warning for warning in warnings] == ([True] if claims else [])

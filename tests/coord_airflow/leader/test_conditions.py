@@ -38,6 +38,6 @@ def test_never_fail_skips_in_an_outage_unless_the_sensor_is_deferrable(
 ):
     nowhere = {"conn_type": "coord", "host": unused_address, "extra": {"timeout": "100ms"}}
     monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(nowhere))
-    run = Scheduled("us", never_fail=True, deferrable=deferrable)
+    run = Scheduled("us", never_fail=True, on_unavailable="fail", deferrable=deferrable)
     with pytest.raises(error):
         run.sensor.execute(run.context)

@@ -82,7 +82,7 @@ def test_run_is_not_skipped_without_a_confirmed_leader(campaign: Any, run: Any, 
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("policy", "error"), [("fail", "Unavailable"), ("wait", "AirflowSensorTimeout")])
+@pytest.mark.parametrize(("policy", "error"), [("fail", "Unavailable"), (None, "AirflowSensorTimeout")])
 def test_run_is_not_skipped_while_the_cluster_does_not_answer(
     run: Any, unused_address: str, monkeypatch: pytest.MonkeyPatch, policy: str, error: str
 ):
@@ -130,7 +130,7 @@ def test_claim_of_a_schedule_interval_expires_after_its_ttl(
 ):
     with pytest.raises(coord_core.InvalidRequest, match="claim_ttl must be"):
         LeaderSensor(task_id="t", election="/leader", claim=True, claim_ttl=90)
-    monkeypatch.setattr("coord_airflow.sensors.leader._CLAIM_TTL_S_MIN", 0)
+    monkeypatch.setattr("coord_airflow.sensors.leader.CLAIM_TTL_S_MIN", 0)
     campaign("tests")
     LeaderSensor(task_id="t", election="/leader", claim="monday", claim_ttl=1).execute(task_context())
     until(lambda: client.value("/airflow/claims/monday").get() is None, "the end of the claim", timeout_s=60)
@@ -215,7 +215,7 @@ def test_sensor_that_is_killed_while_it_waits_to_lead_withdraws(
     election = client.election("/section")
     with election.lead():
         with pytest.raises(SystemExit):
-            LeaderSensor(task_id="leads", election="/section", scope=scope).execute(task_context())
+            LeaderSensor(task_id="leads", election="/section", scope=scope, mode="poke").execute(task_context())
         assert election.candidates() == ()
 
 
@@ -231,7 +231,7 @@ def test_run_stays_leader_when_one_of_its_sensors_is_killed(client: coord_core.C
     monkeypatch.setattr(LeaderSensor, "_get_next_poke_interval", pass_and_kill)
     first, passed = client.election("/section").enter(), []  # type: ignore[var-annotated]
     with pytest.raises(SystemExit):
-        LeaderSensor(task_id="leads", election="/section", scope="dag_run").execute(task_context())
+        LeaderSensor(task_id="leads", election="/section", scope="dag_run", mode="poke").execute(task_context())
     assert client.election("/section").is_leader(passed[0]["epoch"])
 
 
@@ -245,7 +245,7 @@ def test_concurrent_sensors_of_one_run_both_pass(client: coord_core.Client, monk
         passed.append(await asyncio.to_thread(probe, "second"))
 
     def probe(task_id: str) -> dict[str, Any]:
-        sensor = LeaderSensor(task_id=task_id, election="/section", scope="dag_run", poke_interval=0.1)
+        sensor = LeaderSensor(task_id=task_id, election="/section", scope="dag_run", mode="poke", poke_interval=0.1)
         result: dict[str, Any] = sensor.execute(task_context())
         return result
 
@@ -313,7 +313,7 @@ def test_retry_of_a_sensor_waits_for_its_earlier_try(
         return 0.01
 
     monkeypatch.setattr(LeaderSensor, "_get_next_poke_interval", stop_earlier_try)
-    sensor = LeaderSensor(task_id="leads", election="/section", scope="task", on_not_leader=on_not_leader)
+    sensor = LeaderSensor(task_id="leads", election="/section", scope="task", mode="poke", on_not_leader=on_not_leader)
     with CoordHook().open(detached=TaskSession.of(task_context()).detached()) as earlier:
         old, seen = earlier.election("/section").enter().epoch, []
         assert sensor.execute(task_context(try_number=2))["epoch"] > old

@@ -18,6 +18,7 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal
 
 from airflow.sdk import Context, PokeReturnValue, conf
@@ -29,10 +30,10 @@ from airflow.sdk.exceptions import (
     TaskDeferred,
 )
 
-from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
+from coord_airflow.hold_limit import HOLD_S, START_AGAIN_AFTER_S, HoldLimit, is_dag_test
 from coord_airflow.holding import CLAIM
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.intervals import claim_name, due_time, has_repeatable_id, request_time, warn_of_many_claims
+from coord_airflow.intervals import CLAIM_TTL_S_MIN, claim_name, default_claim_ttl_s, due_time, has_repeatable_id, request_time
 from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
@@ -50,19 +51,22 @@ if TYPE_CHECKING:
 
     from coord_core import AsyncClient
 
-_CLAIM_TTL_S_MIN = 3600
 _QUARANTINE_POLL_S = 0.5
+#: With these defaults, a waiting sensor needs neither a worker slot nor a triggerer.
+_WAITING: dict[str, Any] = {"mode": "reschedule", "poke_interval": 30}
+#: Airflow can fail a task at a reschedule, if it is queued again before the scheduler knows that its process has ended.
+_RETRIES: dict[str, Any] = {"retries": 3, "retry_delay": timedelta(seconds=5)}
 
 
 class LeaderSensor(HoldLimit, Interruptible):
     """Lets a DAG run continue only in the Airflow deployment that leads an election.
 
-        our_turn = LeaderSensor(task_id="our_turn", election="/airflow/leader", claim=True, deferrable=True)
+        our_turn = LeaderSensor(task_id="our_turn", election="/airflow/leader")
         our_turn >> load()
 
     Each deployment needs an agent beside its scheduler: see `coord airflow-agent --help`.  The result is
     `{"election", "member", "epoch", "session", "coord_conn_id"}`; pass it to a `Fence`.  No task after the sensor works unless
-    the sensor has passed, whatever its trigger rule is.
+    the sensor has passed, whatever its trigger rule is.  A waiting sensor checks every 30 s, and holds no worker slot in between.
 
     `scope`: what must lead.  "deployment": the deployment, through its agent.  "dag_run": this DAG run; all its sensors on the
     election pass.  "task": this task; its next try waits, and gets a new epoch.  Runs and tasks lead for `hold` seconds, or
@@ -73,11 +77,12 @@ class LeaderSensor(HoldLimit, Interruptible):
     `on_not_leader`: what to do if another one leads: "wait", "skip" the next tasks, or "fail".  If no deployment leads, or the
     leader's lease ends within `min_remaining` seconds (its agent may be dead), the sensor always waits.
 
-    `on_unavailable`: what to do if the cluster does not answer: "fail", so that the task's retries ask again, or "wait".  A run or
-    a task that waits in the triggerer to lead always continues to wait.
+    `on_unavailable`: what to do if the cluster does not answer: "wait", or "fail", so that the task's retries ask again.  By
+    default, a deployment waits and the other scopes fail.  A run or a task that waits in the triggerer to lead continues to wait.
 
-    `claim`: True to claim the run's interval, or a template with a name for it.  The first DAG run that passes owns it for
-    `claim_ttl` seconds, in all deployments.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
+    `claim`: True to claim the run's interval, a template with a name for it, or False.  By default, only the scope "deployment"
+    claims.  The first DAG run that passes owns the interval for `claim_ttl` seconds, in all deployments: by default for 90 days,
+    or less if the DAG runs often.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
     In another deployment, a run waits for the owner's end, and fails if the owner has failed or if this deployment takes over.
     A backfill or a trigger that repeats a run of the former leader fails.  With True and without `catchup`, so does an unclaimed
     interval after another deployment has run a later one.  A run fails instead of following another deployment's claim or
@@ -105,10 +110,10 @@ class LeaderSensor(HoldLimit, Interruptible):
         scope: Literal["deployment", "dag_run", "task"] = "deployment",
         member: str | None = None,
         on_not_leader: Literal["wait", "skip", "fail"] = "wait",
-        on_unavailable: Literal["fail", "wait"] = "fail",
+        on_unavailable: Literal["fail", "wait"] | None = None,
         min_remaining: Seconds = 30.0,
         claim: str | bool | None = None,
-        claim_ttl: Seconds = CLAIM_TTL_S,
+        claim_ttl: Seconds | None = None,
         unscheduled_timeout: Seconds | None = 30.0,
         hold: Seconds = HOLD_S,
         ttl: Seconds = TTL_S,
@@ -117,7 +122,12 @@ class LeaderSensor(HoldLimit, Interruptible):
         deferrable: bool = conf.getboolean("operators", "default_deferrable", fallback=False),
         **kwargs: Any,
     ) -> None:
-        super().__init__(**kwargs)
+        on_unavailable = on_unavailable or ("wait" if scope == "deployment" else "fail")
+        given = {*kwargs, *kwargs.get("default_args", ())}
+        wants_retries = "retries" not in given and "fail" not in (on_not_leader, on_unavailable)
+        defaults = _WAITING | _RETRIES if wants_retries else _WAITING
+        super().__init__(**kwargs, **{name: value for name, value in defaults.items() if name not in given})
+        self._has_default_mode = "mode" not in given
         self.election = path_template("election", election, self)
         self.scope = one_of("scope", scope, "deployment", "dag_run", "task")
         self.member = template("member", member, self)
@@ -125,8 +135,9 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.on_unavailable = one_of("on_unavailable", on_unavailable, "fail", "wait")
         self.min_remaining = duration("min_remaining", min_remaining)
         self.claim = claim if isinstance(claim, bool) else path_template("claim", claim, self, below=CLAIMS)
-        self.claim_ttl = duration("claim_ttl", claim_ttl)
-        if self.claim_ttl < _CLAIM_TTL_S_MIN:
+        self._has_default_claim_ttl = claim_ttl is None
+        self.claim_ttl = CLAIM_TTL_S if claim_ttl is None else duration("claim_ttl", claim_ttl)
+        if self.claim_ttl < CLAIM_TTL_S_MIN:
             raise InvalidRequest("claim_ttl must be an hour or more: a standby could repeat the interval", field="claim_ttl")
         self.unscheduled_timeout = None if unscheduled_timeout is None else duration("unscheduled_timeout", unscheduled_timeout)
         self.hold = duration("hold", hold)
@@ -155,13 +166,11 @@ class LeaderSensor(HoldLimit, Interruptible):
         # Whether the sensor waits for the end of another deployment's run.
         self._awaits_outcome = False
 
-    def prepare_template(self) -> None:
-        if self.claim is True:
-            warn_of_many_claims(self.dag, self.claim_ttl)
-
     def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self.do_xcom_push = True  # Always push the output to XCom, because downstream tasks read it.
+        if self._has_default_mode and not self._is_dag_test:
+            self.poke_interval = max(self.poke_interval, START_AGAIN_AFTER_S)
         self._inspect_dag_run(context)
 
     def _inspect_dag_run(self, context: Context) -> None:
@@ -169,9 +178,26 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.election = text("election", self.election)
         self.member = optional_text("member", self.member or None)
         self._context_dag, self._dag_run = context["dag"], context["dag_run"]
-        claims_interval = self.claim is True
+        claims_by_default = self._claims_by_default()
+        claims_interval = claims_by_default or self.claim is True
+        if claims_interval:
+            self.claim = True
+        if claims_interval and self._has_default_claim_ttl:
+            self.claim_ttl = default_claim_ttl_s(context["dag"], context["dag_run"])
         self._render_claim(context["dag"], context["dag_run"])
+        if claims_by_default and self.claim and self._has_several_elections(context):
+            # Each election can have another leader, which does another part of the run.
+            self.claim, self._literal_claim = f"{self.claim}/{self.election.strip('/')}", None
         self._classify_run(context, claims_interval=claims_interval)
+
+    def _claims_by_default(self) -> bool:
+        return self.claim is None and self.scope == "deployment"
+
+    def _has_several_elections(self, context: Context) -> bool:
+        """Return whether the run can have sensors for other elections of deployments."""
+        tasks: Any = context["dag"].tasks
+        elections = {str(task.election) for task in tasks if isinstance(task, LeaderSensor) and task.scope == "deployment"}
+        return len(elections) > 1 or context["ti"].map_index not in (None, -1)
 
     def _render_claim(self, dag: Any, run: Any) -> None:
         """Replace the argument `claim` with the name of this run's claim, or with None."""
@@ -202,7 +228,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             if self.claim is not None and self.scope == "deployment":
                 self._requested_at = request_time(run, context["ti"])
         earlier = [task for task in self.get_flat_relatives(upstream=True) if isinstance(task, LeaderSensor)]
-        self._is_only_run |= any(sensor.claim for sensor in earlier)
+        self._is_only_run |= any(sensor.claim or sensor._claims_by_default() for sensor in earlier)
 
     def execute(self, context: Context) -> Any:
         first = context["ti"].get_first_reschedule_date(context) if self.reschedule else None
@@ -440,6 +466,8 @@ class LeaderSensor(HoldLimit, Interruptible):
         return False
 
     async def _resolve_epoch(self, client: AsyncClient, check: LeaderCheck, *, claims: bool) -> int | MustNotRun | None:
+        if expired := await check.check_expiry(client, self._due, self.claim_ttl):
+            return expired
         answer = await check.evaluate(client, lambda why: self.log.info(escaped(why)))
         if answer is not None and not isinstance(answer, MustNotRun):
             is_claiming = claims and check.claim and not check.stands
@@ -456,7 +484,10 @@ class LeaderSensor(HoldLimit, Interruptible):
             epoch = await self._epoch_of_triggering_task(client, check)
             if epoch is None:
                 return answer
-        return (await check.claim_interval(client, self.claim_ttl) if claims else None) or epoch
+        if not claims:
+            return epoch
+        await check.record_progress(client, self._due)
+        return await check.claim_interval(client, self.claim_ttl) or epoch
 
     async def _epoch_of_triggering_task(self, client: AsyncClient, check: LeaderCheck) -> int | None:
         """Return the epoch of the task that has started this run, if that task had passed a sensor."""
