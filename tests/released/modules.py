@@ -24,7 +24,7 @@ INTERNAL = {
         tasks.* throttled_log waiting.* watching watching.* worker.* workflows workflows.*
     """,
     "coord_airflow": """
-        child_process
+        child_process mark_guard
         default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping operators.keeper
         operators.release plugins.overview plugins.page plugins.run_links runs runs.* section_end sensors.base
         sensors.holding session standby templates triggers.base triggers.holding triggers.renewing watchers

@@ -9,7 +9,7 @@
     triggers/           the same in the triggerer
     fence               checks within a task that its lock or leadership is still valid
     plugins/            the status page in Airflow's web interface, events for a topic, and the listener for sections
-    runs/               takes, renews and releases the locks of a DAG run
+    runs/               takes, renews and releases the locks and the mark of a DAG run
     guard               lets the tasks of a section work only while their run has the lock
     templates           checks and converts arguments that Airflow renders
     session             the detached session that holds the locks of a task instance
@@ -19,6 +19,7 @@
     leader_check        decides whether a DAG run may continue
     policy              `leader_only`: a cluster policy that gives each DAG a `LeaderSensor`
     standby             stops the tasks after a `LeaderSensor` that has not passed
+    mark_guard          keeps `max_active_runs=1` across deployments, for the tasks after a `LeaderSensor`
     intervals           names the interval that a DAG run claims
     get_provider_info   describes this package to Airflow
     default_args        what the tasks that coord adds inherit

@@ -10,6 +10,8 @@ each sensor before it (`coord_airflow.plugins.sections` arranges that):
     it was marked, or Airflow did not run it   the task queries the cluster in its place
     another deployment has passed it           the same: Airflow's database is a copy
 
+If the DAG has `max_active_runs=1`, a task that may work then also checks the runs of other deployments: `coord_airflow.mark_guard`.
+
 A task that works can start other runs, through an asset or a `TriggerDagRunOperator`.  Only this deployment has those, so the task
 writes a marker to the cluster that lets them pass their sensors after a take-over.  The marker also keeps a run with the task's
 asset event from being skipped.
@@ -32,6 +34,8 @@ from coord_airflow.holding import CLAIM
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import ask_supervisor, context_of, run_around, run_first
 from coord_airflow.leader_check import has_lost_claim
+from coord_airflow.mark_guard import MarkGuard
+from coord_airflow.runs.mark import MARK, Mark, needs_mark
 from coord_airflow.runs.shape import takes
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States, states_of
@@ -54,17 +58,26 @@ class _SensorInstance(NamedTuple):
     state: str | None
 
 
+class _Permission(NamedTuple):
+    """What a task that may work has from one sensor."""
+
+    #: None if the sensor has not passed here.
+    output: Mapping[str, Any] | None = None
+    claim_hint: Mapping[str, Any] | None = None
+    mark: Mark | None = None
+
+
 def sensors_before(ti: Any) -> list[Any]:
     """Return the sensors that a task checks.  `airflow tasks test` runs only one task, so no sensor has run there."""
     sensors = [] if is_task_test(ti) else [task for task in ti.task.get_flat_relatives(upstream=True) if takes(task) == "election"]
     return [sensor for sensor in sensors if not _is_teardown_of_earlier_setup(sensor, ti.task)]
 
 
-def guard(ti: Any, sensors: list[Any]) -> None:
-    """Let the task of this process check these sensors."""
+def guard(ti: Any, sensors: list[Any], until_end: contextlib.ExitStack) -> None:
+    """Let the task of this process check these sensors.  Close `until_end` at the end of the task."""
     passed: list[Mapping[str, Any]] = []
     run_around(ti.task, partial(_marking_started_runs, passed))
-    run_first(ti.task, lambda context: passed.extend(_check_sensors(sensors, context)))
+    run_first(ti.task, lambda context: passed.extend(_check_sensors(sensors, context, until_end)))
 
 
 def skip_guarded(ti: Any, *, only_without_process: bool) -> None:
@@ -118,12 +131,21 @@ def _instance_states(task: Any, states: States) -> dict[int, str | None]:
     return {index: state for (name, index), state in states.items() if name == task.task_id}
 
 
-def _check_sensors(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
+def _check_sensors(sensors: list[Any], context: Any, until_end: contextlib.ExitStack) -> list[Mapping[str, Any]]:
     """Return the outputs of the sensors that have passed if the task may work.  Otherwise raise."""
     instances = _list_instances(sensors, context["ti"])
     _check_sensor_states(instances, context)
-    outputs = [_check_instance(instance, context) for instance in instances]
-    return [output for output in outputs if output is not None]
+    permissions = [_check_instance(instance, context) for instance in instances]
+    outages: dict[str, CoordError] = {}
+    for hint in filter(None, (each.claim_hint for each in permissions)):
+        try:
+            _check_claim(context["ti"], hint)
+        except CoordError as error:  # A user frees a claim only if its run has ended, or if its deployment is gone for good.
+            logger.info("cannot check whether a user has freed the claim of this run: %s", error)
+            outages[hint["coord_conn_id"]] = error
+    for mark in dict.fromkeys(each.mark for each in permissions if each.mark is not None):
+        until_end.enter_context(MarkGuard(mark, context).working(outages.get(mark.coord_conn_id)))
+    return [each.output for each in permissions if each.output is not None]
 
 
 def _list_instances(sensors: list[Any], ti: Any) -> list[_SensorInstance]:
@@ -158,8 +180,8 @@ def _check_sensor_states(instances: list[_SensorInstance], context: Any) -> None
             Slot(context).leave()
 
 
-def _check_instance(instance: _SensorInstance, context: Any) -> Mapping[str, Any] | None:
-    """Return the output of a sensor that has passed here, or None if the task may work without that.  Otherwise raise."""
+def _check_instance(instance: _SensorInstance, context: Any) -> _Permission:
+    """Raise unless the sensor has passed here, or the task may work without that."""
     sensor, index, state = instance
     ti = context["ti"]
     pull = partial(ti.xcom_pull, sensor.task_id, map_indexes=index)
@@ -167,17 +189,16 @@ def _check_instance(instance: _SensorInstance, context: Any) -> Mapping[str, Any
     output: Any = pull() if state == "success" else None
     has_passed = isinstance(output, Mapping) and "epoch" in output
     if has_passed and _is_own_member(output["member"], sensor, rendered):
-        _check_claim(ti, pull(key=f"{CLAIM}_{sensor.task_id}"))
-        return dict(output)
+        mark = pull(key=f"{MARK}_{sensor.task_id}") if needs_mark(context["dag"], context["dag_run"]) else None
+        return _Permission(dict(output), pull(key=f"{CLAIM}_{sensor.task_id}"), Mark(**mark) if mark else None)
     scope = sensor.partial_kwargs.get("scope", "deployment") if sensor.is_mapped else sensor.scope
     if scope != "deployment":
         if has_passed:
             raise AirflowFailException(f"{sensor.task_id} has passed in {output['member']}, not here: clear it, too")
-        return None  # The run is not a candidate, so there is nothing to check.
+        return _Permission()  # The run is not a candidate, so there is nothing to check.
     if sensor.is_mapped and not has_passed:
         raise AirflowFailException(f"{ti.task_id} cannot check in place of the mapped sensor {sensor.task_id}: let that run")
-    rendered()["task"]._check_leadership_for_later_task(context, state)
-    return None
+    return _Permission(mark=rendered()["task"]._check_leadership_for_later_task(context, state))
 
 
 def _is_own_member(name: str, sensor: Any, rendered: Callable[[], Any]) -> bool:
@@ -189,16 +210,11 @@ def _is_own_member(name: str, sensor: Any, rendered: Callable[[], Any]) -> bool:
     return not is_foreign(f"{name}: ")  # Without the argument `member`, the sensor uses the deployment's name.
 
 
-def _check_claim(ti: Any, hint: Any) -> None:
-    """Fail if the interval was given to another run, as when this deployment seemed lost.  During an outage, the run goes on."""
-    if not hint:
-        return
-    try:
-        with CoordHook(hint["coord_conn_id"]).open() as client:
-            if has_lost_claim(client, hint):
-                raise AirflowFailException(f"{ti.task_id} does not start: {hint['claim']} was freed, and another run has it now")
-    except CoordError as error:
-        logger.warning("could not check whether the run still has its claim: %s", error)
+def _check_claim(ti: Any, hint: Mapping[str, Any]) -> None:
+    """Fail if the interval was given to another run, as when this deployment seemed lost.  Raises `Unavailable`."""
+    with CoordHook(hint["coord_conn_id"]).open() as client:
+        if has_lost_claim(client, hint):
+            raise AirflowFailException(f"{ti.task_id} does not start: {hint['claim']} was freed, and another run has it now")
 
 
 @contextlib.contextmanager

@@ -4,6 +4,7 @@ Rule: a process that parses DAGs has no registered listener, because Airflow wou
 Airflow's calls only if one of its DAGs uses coord (`internals.listen`).
 """
 
+import contextlib
 import logging
 import os
 import sys
@@ -52,6 +53,8 @@ class SectionListener(_RunListener):
     _processes = (0, 0)
     #: The `SectionGuard` of the task that runs in this process.
     _guard: Any = None
+    #: Ends what `standby.guard` has started for that task.
+    _until_end = contextlib.ExitStack()
 
     def on_starting(self) -> None:
         """Not called where `dag.test()` runs tasks without a supervisor."""
@@ -78,7 +81,7 @@ class SectionListener(_RunListener):
                     die_with_parent(supervisor_pid)
                 self._guard = guard.SectionGuard(ti, sections)
             if sensors:  # This check runs first, so that a standby deployment takes no lock.
-                standby.guard(ti, sensors)
+                standby.guard(ti, sensors, self._until_end)
         except Exception as error:
             reason = f"{type(error).__name__}: {failure_reason(error)}"
             message = f"{ti.task_id} does not start, because coord cannot check its locks and its LeaderSensor: {reason}"
@@ -88,8 +91,9 @@ class SectionListener(_RunListener):
     def before_stopping(self) -> None:
         """Airflow calls this last in the process of a task."""
         guard, self._guard = self._guard, None
-        if guard is not None:
-            guard.leave()
+        with self._until_end:
+            if guard is not None:
+                guard.leave()
 
     def on_task_instance_success(self, task_instance: Any) -> None:
         """Close the guard now, before listeners can delay that: the release of the lock waits for it."""

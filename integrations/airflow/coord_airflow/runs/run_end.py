@@ -1,10 +1,10 @@
-"""Releases the locks of a DAG run that has ended, however it ended, and records the outcome in its claims.
+"""Releases the locks and the mark of a DAG run that has ended, however it ended, and records the outcome in its claims.
 
 Usually a teardown has released them.  But Airflow starts none after a `dagrun_timeout`, a user can mark it, and a branch can skip
-it.  Tasks leave hints at their run's locks, waiting sessions and claims in XComs, and the process that ends the run reads these.
+it.  Tasks leave hints at their run's locks, waiting sessions, claims and marks in XComs.  The process that ends the run reads them.
 
 Rule: this runs in the scheduler, within its transaction.  There it only reads one table; a thread talks to the cluster.  If that
-fails, the locks are free when their leases end, and the outcome stays unknown.
+fails, the locks and the mark are free when they expire, and the outcome stays unknown.
 """
 
 import logging
@@ -20,6 +20,7 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import decode_xcom, stored_xcoms
 from coord_airflow.leader_check import record_outcome
 from coord_airflow.runs.lease import end_leases, is_end_remembered, remember_end
+from coord_airflow.runs.mark import MARK, Mark
 from coord_airflow.session import QUARANTINE_S, TaskSession, is_foreign
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log
@@ -34,7 +35,7 @@ _TRIES, _RETRY_DELAY_S = 30, 2.0
 def finish_run(run: Any) -> None:
     """`run`: a `DagRun` row of Airflow's database."""
     # A run whose state a user has set by hand still runs its teardown tasks.
-    values = stored_xcoms(run, HELD, WAITS, CLAIM) if run.state in ("success", "failed") else []
+    values = stored_xcoms(run, HELD, WAITS, CLAIM, MARK) if run.state in ("success", "failed") else []
     if values and is_dag_test(run):  # the process of `dag.test()` exits next, so a thread would not finish
         _follow_hints(values, run.state == "success")
     elif values:
@@ -47,21 +48,30 @@ def _follow_hints(values: list[Any], has_succeeded: bool) -> None:
     ended_at = time.time()
     hints = [hint for hint in map(decode_xcom, values) if not is_foreign(hint.get("session", hint)["label"])]
     holders = {held["session"]["name"] for held in hints if "token" in held}
-    for hint in (each for each in hints if "claim" in each or "token" in each or each["session"]["name"] not in holders):
+    for hint in (each for each in hints if "claimant" in each or "token" in each or each["session"]["name"] not in holders):
         for left in reversed(range(_TRIES)):
             try:
                 if "claim" in hint:
                     with CoordHook(hint["coord_conn_id"]).open() as client:
                         record_outcome(client, hint, has_succeeded, ended_at)
+                elif "claimant" in hint:
+                    mark = Mark(**hint)
+                    mark.call(mark.release)
                 else:
                     _release_or_leave_queue(hint)
                 break
             except Exception as error:  # noqa: BLE001 -- the other hints still count
                 if not left or not isinstance(error, RetryableError | OutcomeUnknown | LostError):
-                    what = f"{hint['claim']} may get no outcome" if "claim" in hint else "a lock may stay held until its lease ends"
-                    logger.warning("a DAG run has ended, but %s: %r", what, error)
+                    logger.warning("a DAG run has ended, but %s: %r", _consequence(hint), error)
                     break
                 time.sleep(_RETRY_DELAY_S)
+
+
+def _consequence(hint: Mapping[str, Any]) -> str:
+    """Return what happens if the cluster does not learn of the run's end."""
+    if "claim" in hint:
+        return f"{hint['claim']} may get no outcome"
+    return "its mark may stay until it expires" if "claimant" in hint else "a lock may stay held until its lease ends"
 
 
 def _release_or_leave_queue(held: Mapping[str, Any]) -> None:
