@@ -33,7 +33,6 @@ def test_dag_tests_of_the_manual_pass_without_a_cluster(command: str, tmp_path: 
         **{block.title: block.text for block in BLOCKS if block.title},
         "dags/load_orders.py": example("README.md", 'DAG("load_orders"'),
         "dags/nightly.py": example("leader.md", 'DAG("nightly"'),
-        "config/airflow_local_settings.py": example("leader.md", "dag_policy = "),
         "test_policy.py": POLICY_TEST.format(command == WITH_POLICY),
     }
     for name, text in files.items():

@@ -59,6 +59,11 @@ _OPTIONS = {
         " locks, lead or publish need it, because two deployments may run the same DAG with the same run id.",
         "prod-eu",
     ),
+    "election": _describe_option(
+        "Election of an active and a standby deployment.  If it is set, each DAG starts with a LeaderSensor, and runs only while"
+        " this deployment leads.  Each deployment then needs `coord airflow-agent`.  Empty: none.",
+        "/airflow/leader",
+    ),
     "events_topic": _describe_option(
         "Topic to which Airflow publishes the starts and ends of DAG runs and tasks.  Empty: none.", "/airflow/events"
     ),
@@ -71,7 +76,7 @@ _INFO = {
     "integrations": [{"integration-name": _NAME, "tags": ["service"]}],
     "hooks": _describe_modules("hooks.coord"),
     "connection-types": [_CONNECTION],
-    "config": {"coord": {"description": "The name of this Airflow deployment, and the topic for its events.", "options": _OPTIONS}},
+    "config": {"coord": {"description": "The name, election and event topic of this Airflow deployment.", "options": _OPTIONS}},
     "operators": _describe_modules("operators.leader", "operators.lock", "operators.semaphore", "operators.topic"),
     "sensors": _describe_modules("sensors.leader", "sensors.lock", "sensors.semaphore", "sensors.topic"),
     "extra-links": ["coord_airflow.links.StatusLink"],

@@ -1,17 +1,18 @@
-"""Finds the asset watchers of coord's topics in a DAG, and recognizes their events."""
+"""Finds the asset watchers of coord's topics in a DAG, lets them follow its election, and recognizes their events."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from coord_airflow.internals import is_a
+from coord_core.errors import InvalidRequest
 
 
 class TopicWatcher(NamedTuple):
     name: str
     #: Name of the asset that gets the events.
     asset: str
-    topic: str | None
-    election: str | None
+    #: A `TopicEventTrigger`.
+    trigger: Any
 
 
 def topic_watchers(dag: Any) -> Iterator[TopicWatcher]:
@@ -21,9 +22,23 @@ def topic_watchers(dag: Any) -> Iterator[TopicWatcher]:
         places += [task.inlets, task.outlets]
     for asset in _find_assets(places):
         for watcher in asset.watchers:
-            arguments = _topic_arguments(watcher.trigger)
-            if arguments is not None:
-                yield TopicWatcher(watcher.name, asset.name, arguments.get("topic"), arguments.get("election"))
+            is_wrapped = is_a(type(watcher.trigger), "MessageQueueTrigger") and watcher.trigger.scheme == "coord"
+            trigger = watcher.trigger.trigger if is_wrapped else watcher.trigger
+            if is_a(type(trigger), "TopicEventTrigger"):
+                yield TopicWatcher(watcher.name, asset.name, trigger)
+
+
+def follow_election(sensor: Any) -> None:
+    """Let the watchers of a sensor's DAG take messages only where the sensor passes, unless they name an election."""
+    for watcher in topic_watchers(sensor.dag):
+        trigger = watcher.trigger
+        if trigger.election is not None:
+            continue
+        if not all(isinstance(text, str) and "{" not in text for text in (sensor.election, sensor.member or "")):
+            problem = f"the asset watcher {watcher.name} would take messages in a standby, and cannot render {sensor.task_id}"
+            raise InvalidRequest(f"{problem}: pass the election to its trigger", field="election")
+        trigger.election, trigger.member = sensor.election, sensor.member
+        trigger.election_conn_id = None if sensor.coord_conn_id == trigger.coord_conn_id else sensor.coord_conn_id
 
 
 def has_event_of_elected_watcher(dag: Any, run: Any) -> bool:
@@ -34,10 +49,10 @@ def has_event_of_elected_watcher(dag: Any, run: Any) -> bool:
     """
     sources = {(event.asset.name, event.extra["payload"]["topic"]) for event in run.consumed_asset_events if _is_of_topic(event)}
     for source in sources:
-        watchers = [watcher for watcher in topic_watchers(dag) if (watcher.asset, watcher.topic) == source]
+        watchers = [watcher for watcher in topic_watchers(dag) if (watcher.asset, watcher.trigger.topic) == source]
         if not watchers:
             return True
-        if any(watcher.election is not None for watcher in watchers):
+        if any(watcher.trigger.election is not None for watcher in watchers):
             return True
     return False
 
@@ -53,15 +68,6 @@ def _find_assets(places: Iterable[Any]) -> Iterator[Any]:
             yield from _find_assets(place.objects)
         elif isinstance(place, Asset):
             yield place
-
-
-def _topic_arguments(trigger: Any) -> Mapping[str, Any] | None:
-    """Return the arguments of a trigger that watches a topic, or None for another trigger."""
-    if is_a(type(trigger), "MessageQueueTrigger") and trigger.scheme == "coord":
-        return dict(trigger.kwargs)
-    if is_a(type(trigger), "TopicEventTrigger"):
-        return dict(vars(trigger))
-    return None
 
 
 def _is_of_topic(event: Any) -> bool:

@@ -18,7 +18,7 @@ from coord_airflow.triggers.watch import TopicEventTrigger
 ELECTION = "/airflow/leader"
 
 # The watcher only starts a run.  It needs another group than the task.
-trigger = TopicEventTrigger(topic="/orders", group="watcher", election=ELECTION)
+trigger = TopicEventTrigger(topic="/orders", group="watcher")
 orders = Asset("orders", watchers=[AssetWatcher(name="orders", trigger=trigger)])
 # The timetable starts a run for messages whose event went to the former leader.
 schedule = AssetOrTimeSchedule(
@@ -33,16 +33,7 @@ def process(message):
 
 
 with DAG("import_orders", schedule=schedule, max_active_runs=1) as dag:
-    our_turn = LeaderSensor(
-        task_id="our_turn",
-        election=ELECTION,
-        claim=True,
-        claim_ttl=timedelta(hours=1),
-        on_not_leader="skip",
-        on_unavailable="wait",
-        mode="reschedule",
-        poke_interval=30,
-    )
+    our_turn = LeaderSensor(task_id="our_turn", election=ELECTION, on_not_leader="skip")
 
     # The next run is the retry.  A task that hangs must not keep the group.
     @task(retries=0, execution_timeout=timedelta(minutes=10))

@@ -3,9 +3,12 @@
 # ruff: noqa: F811 -- fixtures are imported
 
 import asyncio
+import contextlib
+import json
 import logging
 import random
 from contextvars import ContextVar
+from functools import partial
 
 import pytest
 from airflow.providers.common.messaging.triggers.msg_queue import MessageQueueTrigger
@@ -14,6 +17,7 @@ from airflow.sdk import DAG, Asset, AssetAlias, AssetWatcher
 from airflow.triggers.shared_stream import AdvanceItem, AdvanceOutcome
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.policy import leader_only
+from coord_airflow.sensors.leader import LeaderSensor
 from coord_airflow.triggers.leader import WatcherLeadership
 from coord_airflow.triggers.watch import TopicEventTrigger
 
@@ -160,22 +164,60 @@ def test_invalid_election_is_refused_when_the_dag_is_parsed(election):
         TopicEventTrigger(**ORDERS, election=election)
 
 
-@pytest.mark.parametrize("place", ["list", "condition", "outlet"])
-@pytest.mark.parametrize(
-    ("trigger", "warnings"),
-    [
-        (TopicEventTrigger(**ORDERS), 1),
-        (TopicEventTrigger(**ORDERS, election="/leader"), 0),
-        (MessageQueueTrigger(scheme="coord", **ORDERS), 1),
-        (MessageQueueTrigger(scheme="coord", **ORDERS, election="/leader"), 0),
-        (MessageQueueTrigger(scheme="kafka"), 0),
-    ],
-)
-def test_policy_warns_of_a_topic_watcher_without_an_election(place, trigger, warnings, caplog):
+def watching_dag(trigger, place="list"):
     orders = Asset("orders", watchers=[AssetWatcher(name="new_orders", trigger=trigger)])
     schedule = {"list": [orders], "condition": AssetAlias("a") | (Asset.ref(name="b") & orders), "outlet": "@daily"}[place]
     with DAG("watched", schedule=schedule) as dag:
         EmptyOperator(task_id="load", outlets=[orders] if place == "outlet" else None)
         EmptyOperator.partial(task_id="mapped", inlets=Asset("c"), outlets=Asset("d")).expand_kwargs([{}])
-    leader_only("/leader")(dag)
-    assert sum("new_orders" in each and 'pass election="/leader"' in each for each in caplog.messages) == warnings
+    return dag
+
+
+@pytest.mark.parametrize("place", ["list", "condition", "outlet"])
+@pytest.mark.parametrize("create", [TopicEventTrigger, partial(MessageQueueTrigger, scheme="coord")], ids=["own", "queue"])
+@pytest.mark.parametrize(("given", "election"), [({}, "/leader"), ({"election": "/other"}, "/other")])
+def test_watcher_follows_the_election_of_the_policy(place, create, given, election):
+    trigger = create(**ORDERS, **given)
+    leader_only("/leader")(watching_dag(trigger, place))
+    assert trigger.serialize() == TopicEventTrigger(**ORDERS, election=election).serialize()
+
+
+def test_policy_leaves_the_watchers_of_other_systems_alone():
+    trigger = MessageQueueTrigger(scheme="kafka")
+    leader_only("/leader")(watching_dag(trigger))
+    assert trigger.kwargs == {}
+
+
+@pytest.mark.parametrize(
+    ("options", "guarded", "election"),
+    [
+        ({}, ["load", "mapped"], "/leader"),
+        ({}, ["load"], None),
+        ({"scope": "dag_run"}, ["load", "mapped"], None),
+        ({"unscheduled_timeout": None}, ["load", "mapped"], None),
+    ],
+    ids=["whole DAG", "a task works in the standby", "no deployment leads", "each deployment gets all events"],
+)
+def test_watcher_follows_the_sensor_with_which_its_dag_starts(options, guarded, election):
+    trigger = TopicEventTrigger(**ORDERS)
+    dag = watching_dag(trigger)
+    LeaderSensor(task_id="leads", election="/leader", dag=dag, **options) >> [dag.get_task(name) for name in guarded]
+    dag.resolve_template_files()
+    assert trigger.election == election
+
+
+def test_watcher_is_refused_if_only_a_task_can_render_its_election():
+    with pytest.raises(InvalidRequest, match="new_orders would take messages in a standby"):
+        leader_only("/{{ var.value.election }}")(watching_dag(TopicEventTrigger(**ORDERS)))
+
+
+async def test_watcher_asks_for_the_member_and_the_connection_of_the_sensor(client, node, monkeypatch):
+    connection = {"conn_type": "coord", "host": node, "schema": f"{client.namespace.strip('/')}/elections"}
+    monkeypatch.setenv("AIRFLOW_CONN_ELECTIONS", json.dumps(connection))
+    trigger = TopicEventTrigger(**ORDERS)
+    leader_only("/leader", member="west", coord_conn_id="elections")(watching_dag(trigger))
+    await asyncio.to_thread(client.election("/elections/leader", label="west").enter)
+    await publish(client)
+    producer = TopicEventTrigger.create_shared_stream_producer(trigger.serialize()[1])
+    async with contextlib.aclosing(producer), contextlib.aclosing(producer.open_stream()) as events:
+        assert await anext(events) == ({"topic": "/orders", "start": 0, "end": 1}, 1)

@@ -42,7 +42,7 @@ from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, label_of, one_of
 from coord_airflow.standby import STARTED, event_marker_paths, marker_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
-from coord_airflow.watchers import has_event_of_elected_watcher
+from coord_airflow.watchers import follow_election, has_event_of_elected_watcher
 from coord_core.errors import CoordError, InvalidRequest, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escaped
 
@@ -165,6 +165,14 @@ class LeaderSensor(HoldLimit, Interruptible):
         self._requested_at: float | None = None
         # Whether the sensor waits for the end of another deployment's run.
         self._awaits_outcome = False
+
+    def prepare_template(self) -> None:
+        """Airflow calls this after it has read the DAG's whole file."""
+        super().prepare_template()
+        is_only_way_in = all(isinstance(root, LeaderSensor) and root.election == self.election for root in self.dag.roots)
+        # Without `unscheduled_timeout`, each deployment is meant to get all events.
+        if self.scope == "deployment" and is_only_way_in and self.unscheduled_timeout is not None:
+            follow_election(self)
 
     def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)

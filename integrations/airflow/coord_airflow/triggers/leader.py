@@ -62,8 +62,9 @@ class LeaderTrigger(BaseTrigger):
 class WatcherLeadership:
     """Tells the asset watcher of a topic whether its deployment leads, and logs each change."""
 
-    def __init__(self, election: str, topic: str) -> None:
+    def __init__(self, election: str, topic: str, member: str | None = None) -> None:
         self._election = election
+        self._member = member
         self._topic = topic
         self._agent_session: int | None = None
         self._agent_ttl_s = 0.0
@@ -77,7 +78,7 @@ class WatcherLeadership:
 
     async def check(self, client: AsyncClient) -> bool:
         """Return whether the deployment leads.  Raises `Unavailable`, and `InvalidConfig` if the deployment has no name."""
-        member = deployment_name()
+        member = self._member or deployment_name()
         why = await self._why_not_leader(client, member)
         if why is not None:
             self._change_logger.report(f"the asset watcher of topic {self._topic} waits: {why}")

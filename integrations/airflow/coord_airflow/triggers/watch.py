@@ -53,8 +53,10 @@ class TopicEventTrigger(BaseEventTrigger):
     deployments use the same group, each event goes to any one of them.
 
     `election`: take messages only while this deployment, `[coord] deployment`, leads the election of `coord airflow-agent`.  While
-    no deployment leads, they wait on the topic.  A takeover fails the runs of earlier events, so let the event only start a task
-    that reads the topic with a consumer group of its own.
+    no deployment leads, they wait on the topic.  By default, it is the election of the `LeaderSensor` with which the DAG starts.  A
+    takeover fails the runs of earlier events, so let the event only start a task that reads the topic with a group of its own.
+
+    `member`, `election_conn_id`: the sensor's `member` and `coord_conn_id`, if the trigger's defaults differ from them.
     """
 
     def __init__(
@@ -64,6 +66,8 @@ class TopicEventTrigger(BaseEventTrigger):
         group: str,
         election: str | None = None,
         coord_conn_id: str = CoordHook.default_conn_name,
+        member: str | None = None,
+        election_conn_id: str | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
@@ -74,19 +78,21 @@ class TopicEventTrigger(BaseEventTrigger):
         self.group = group
         self.election = election
         self.coord_conn_id = coord_conn_id
+        self.member = member
+        self.election_conn_id = election_conn_id
+
+    def _election_arguments(self) -> dict[str, str]:
+        """Airflow identifies a stored trigger by its arguments, so they have no defaults."""
+        arguments = {"election": self.election, "member": self.member, "election_conn_id": self.election_conn_id}
+        return {name: value for name, value in arguments.items() if value is not None}
 
     def serialize(self) -> tuple[str, dict[str, Any]]:
-        arguments = {"topic": self.topic, "group": self.group, "coord_conn_id": self.coord_conn_id}
-        if self.election is not None:  # Airflow identifies a stored trigger by its arguments, so add no default.
-            arguments["election"] = self.election
+        arguments = {"topic": self.topic, "group": self.group, "coord_conn_id": self.coord_conn_id, **self._election_arguments()}
         return f"{type(self).__module__}.{type(self).__qualname__}", arguments
 
     def shared_stream_key(self) -> Hashable:
         """Return the name of the stream.  Airflow confirms that it stored an event only to triggers with a shared stream."""
-        key = type(self).__qualname__, self.coord_conn_id, self.topic, self.group
-        if self.election is None:
-            return key
-        return *key, self.election
+        return type(self).__qualname__, self.coord_conn_id, self.topic, self.group, *self._election_arguments().values()
 
     @classmethod
     def create_shared_stream_producer(cls, kwargs: dict[str, Any]) -> Ranges:
@@ -104,15 +110,24 @@ class Ranges(SharedStreamProducer):
     """Yields the group's unprocessed messages in ranges, the next one after the previous one was committed or refused."""
 
     def __init__(
-        self, *, topic: str, group: str, election: str | None = None, coord_conn_id: str = CoordHook.default_conn_name
+        self,
+        *,
+        topic: str,
+        group: str,
+        election: str | None = None,
+        coord_conn_id: str = CoordHook.default_conn_name,
+        member: str | None = None,
+        election_conn_id: str | None = None,
     ) -> None:
         from coord_airflow.triggers.leader import WatcherLeadership  # It loads the client, which a DAG file must not.
 
         self.topic = topic
         self.group = group
-        self._leadership = None if election is None else WatcherLeadership(election, topic)
-        self._hook = CoordHook(coord_conn_id)
-        self._client: AsyncClient | None = None
+        self._leadership = None if election is None else WatcherLeadership(election, topic, member)
+        self._conn_id = coord_conn_id
+        self._election_conn_id = election_conn_id or coord_conn_id
+        # By connection id.
+        self._clients: dict[str, AsyncClient] = {}
         self._topic: AsyncDistributedTopic | None = None
         # The first offset of the last range.
         self._start = 0
@@ -123,15 +138,15 @@ class Ranges(SharedStreamProducer):
         """Yield each range together with its end, the offset to commit."""
         while True:
             try:
-                client = await self._get_client()
+                client, observer = await self._get_client(self._conn_id), await self._get_client(self._election_conn_id)
                 if self._leadership is not None:
-                    await self._leadership.wait(client)
+                    await self._leadership.wait(observer)
                 topic = self._topic = client.topic(self.topic)
                 # While this subscription is open, no other process commits for the group.
                 async with topic.subscribe(group=self.group, commit=False) as messages:
                     start = self._start = (await anext(messages)).offset
                     end = min(start + RANGE_MAX, await _read_end_offset(topic))
-                    if self._leadership is not None and not await self._leadership.check(client):
+                    if self._leadership is not None and not await self._leadership.check(observer):
                         continue  # Leave the group without a commit, so that the leader gets these messages.
                     self._processed.clear()
                     yield {"topic": self.topic, "start": start, "end": end}, end
@@ -143,10 +158,10 @@ class Ranges(SharedStreamProducer):
                 logger.error("the asset watcher of topic %s cannot start: %s; trying again every minute", self.topic, error)
                 await asyncio.sleep(_PERMANENT_ERROR_DELAY_S)
 
-    async def _get_client(self) -> AsyncClient:
-        if self._client is None:
-            self._client = await self._hook.aopen(label=f"asset watcher of {self.group}")
-        return self._client
+    async def _get_client(self, conn_id: str) -> AsyncClient:
+        if conn_id not in self._clients:
+            self._clients[conn_id] = await CoordHook(conn_id).aopen(label=f"asset watcher of {self.group}")
+        return self._clients[conn_id]
 
     async def advance(self, batch: Sequence[AdvanceItem]) -> None:
         """Commit the ranges whose events Airflow has stored.  The next event repeats the others."""
@@ -185,8 +200,8 @@ class Ranges(SharedStreamProducer):
                 await topic.release(self.group)
 
     async def aclose(self) -> None:
-        if self._client is not None:
-            await self._client.close()
+        for client in self._clients.values():
+            await client.close()
 
 
 async def _read_end_offset(topic: AsyncDistributedTopic) -> int:
