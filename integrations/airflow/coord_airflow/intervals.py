@@ -17,9 +17,10 @@ import contextlib
 import logging
 import math
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any
 
+import pendulum
 from airflow.sdk.exceptions import AirflowFailException
 
 from coord_airflow.internals import creation_time, is_a, setting_of
@@ -75,6 +76,16 @@ def due_time(dag: Any, run: Any) -> float:
     return 0.0 if due.microsecond and is_a(type(timetable), "OnceTimetable") else float(due.timestamp())
 
 
+def next_due_time(dag: Any, run: Any) -> float:
+    """Return the earliest Unix time at which any deployment schedules the interval after this run's.  In doubt, it is too early."""
+    timetable, due = _timetable(dag), datetime.fromtimestamp(run.run_after.timestamp(), UTC)
+    if is_a(type(timetable), "DeltaMixin"):
+        return float((datetime.fromtimestamp(due_time(dag, run), UTC) + setting_of(timetable, "delta")).timestamp())
+    if is_a(type(timetable), "OnceTimetable", "EventsTimetable"):
+        return min((date.timestamp() for date in setting_of(timetable, "event_dates") or () if date > due), default=math.inf)
+    return min(_next_cron_time(each, due) for each in setting_of(timetable, "timetables") or [timetable])
+
+
 def request_time(run: Any, ti: Any) -> float:
     """Return the Unix time at which an unscheduled run was created or last cleared.  In doubt, the result is too late."""
     started: float = (run.start_date or datetime.now(UTC)).timestamp()
@@ -116,6 +127,16 @@ def _runs_per_day(timetable: Any) -> float:
     fields = croniter.expand(expression)[0] if croniter.is_valid(expression) else []
     counts = [size if field == ["*"] else len(field) for field, size in zip(fields, (60, 24, 31, 12, 7, 60), strict=False)]
     return math.prod(counts) / (31 * 12 * 7)
+
+
+def _next_cron_time(timetable: Any, after: datetime) -> float:
+    """Return `after` itself, as Unix time, if the timetable has no cron expression."""
+    from croniter import croniter
+
+    expression, zone = setting_of(timetable, "expression"), setting_of(timetable, "timezone")
+    if not isinstance(expression, str) or not croniter.is_valid(expression) or not isinstance(zone, str | tzinfo):
+        return after.timestamp()
+    return float(croniter(expression, after.astimezone(pendulum.timezone(zone) if isinstance(zone, str) else zone)).get_next(float))
 
 
 def _timetable(dag: Any) -> Any:

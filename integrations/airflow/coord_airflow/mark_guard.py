@@ -23,7 +23,7 @@ from airflow.sdk.exceptions import AirflowFailException, TaskDeferred
 
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import before_deferral, next_method
-from coord_airflow.intervals import due_time
+from coord_airflow.intervals import next_due_time
 from coord_airflow.runs.mark import Mark, describe, why_waiting
 from coord_airflow.runs.shape import sections_of, takes
 from coord_airflow.runs.slots import Slot
@@ -90,7 +90,7 @@ class MarkGuard:
 
     def _check_during_outage(self, error: CoordError) -> str | None:
         """Only this deployment may be cut off.  But no other one can start an interval before it is due."""
-        if self._can_be_outdated and time.time() + _CLOCK_SKEW_S >= due_time(self._context["dag"], self._context["dag_run"]):
+        if self._can_be_outdated and time.time() + _CLOCK_SKEW_S >= next_due_time(self._context["dag"], self._context["dag_run"]):
             return f"cannot check whether another deployment has started a later interval: {error}; waiting"
         logger.info("the task starts, although it cannot check for runs of other deployments: %s", error)
         return None

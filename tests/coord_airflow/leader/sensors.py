@@ -8,6 +8,7 @@ import pendulum
 from airflow.sdk import DAG
 from airflow.sdk.exceptions import AirflowFailException, AirflowSkipException
 from coord_airflow.holding import CLAIM
+from coord_airflow.runs.mark import MARK
 from coord_airflow.runs.run_end import _follow_hints
 from coord_airflow.sensors.leader import LeaderSensor
 
@@ -33,7 +34,7 @@ class Sensor:
             return "skips" if isinstance(error, AirflowSkipException) else "fails"
 
     def end(self, has_succeeded: bool) -> None:
-        _follow_hints([value for key, value in self.xcoms.items() if key.startswith(CLAIM)], has_succeeded)
+        _follow_hints([value for key, value in self.xcoms.items() if key.startswith((CLAIM, MARK))], has_succeeded)
 
     def work(self, has_succeeded: bool = True) -> None:
         assert self.check() == "passes"
@@ -73,4 +74,4 @@ class Requested(Sensor):
         run = {"run_id": run_id, "run_type": kind, "clear_number": cleared}
         run["start_date"] = now.add(minutes=started)
         uuid7 = uuid.UUID(f"{now.add(minutes=created).int_timestamp * 1000:012x}70008{'0' * 15}")
-        super().__init__(member, DAG("d", schedule="@daily"), run, uuid7, **options)
+        super().__init__(member, options.pop("dag", None) or DAG("d", schedule="@daily"), run, uuid7, **options)
