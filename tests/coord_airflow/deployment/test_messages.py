@@ -28,7 +28,7 @@ from airflow.sdk import Asset, AssetWatcher
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.triggers.watch import TopicEventTrigger
 
-trigger = TopicEventTrigger(topic="/NAME", group="warehouse", election=ELECTION)
+trigger = TopicEventTrigger(topic="/NAME", group="warehouse")
 orders = Asset("NAME", watchers=[AssetWatcher(name="NAME", trigger=trigger)])
 
 with DAG("NAME", schedule=[orders], tags=[ELECTION]):
@@ -110,7 +110,7 @@ GATED = """
 from airflow.sdk import Asset, AssetAndTimeSchedule, AssetWatcher, CronDataIntervalTimetable
 from coord_airflow.triggers.watch import TopicEventTrigger
 
-trigger = TopicEventTrigger(topic="/gated", group="warehouse", election=ELECTION)
+trigger = TopicEventTrigger(topic="/gated", group="warehouse")
 assets = {"of_watcher": Asset("of_watcher", watchers=[AssetWatcher(name="gated", trigger=trigger)]), "of_task": Asset("of_task")}
 
 with DAG("produce", schedule=None, tags=[ELECTION]):
