@@ -101,6 +101,10 @@ class Api:
             text = answer.read()
             return json.loads(text) if text else None
 
+    def status_page(self) -> str:
+        with urlopen(Request(f"{self._url}/coord/", headers=self._headers), timeout=60) as answer:
+            return answer.read().decode()
+
     def pause(self, dag_id: str, is_paused: bool = True) -> None:
         self.call("PATCH", f"/api/v2/dags/{dag_id}", {"is_paused": is_paused})
 

@@ -24,6 +24,7 @@ from coord_airflow.sensors.semaphore import SemaphoreSensor
 from fastapi.testclient import TestClient
 
 import coord_core
+from coord_core.client.operators.airflow_agents import agent_metadata
 from tests.support.access_cluster import Cluster
 from tests.support.waiting import until
 
@@ -149,6 +150,16 @@ def test_page_shows_control_characters_escaped(client: coord_core.Client, browse
     with client.lock("/orders\n\x1b[2J", label="\u202eload"):
         page = browser.get("/coord/", headers=credentials("VIEWER"))
     assert r"<td>/orders\n\x1b[2J</td><td>\u202eload</td>" in page.text
+
+
+def test_page_shows_agents_that_cannot_lead(client: coord_core.Client):
+    """An agent's --group can have any name."""
+    client.group("/airflow/deployments", label="eu").join(agent_metadata("eu", "/leader"))
+    client.group("/workers", label="mail").join(b"queue=mail")
+    assert b"cannot lead" not in asyncio.run(show()).body
+    client.group("/agents", label="<us>").join(agent_metadata("<us>", "/leader", "<url> has never answered"))
+    table = asyncio.run(show()).body.decode().partition("<h2>Agents that cannot lead</h2>")[2].partition("</table>")[0]
+    assert re.findall("</td><td>(.*?)</td>", table) == ["&lt;us&gt; is no candidate in /leader: &lt;url&gt; has never answered"]
 
 
 @pytest.mark.parametrize("name", ["sensors.holding", "triggers.base", "plugins.events", "triggers.watch"])

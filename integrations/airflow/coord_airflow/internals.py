@@ -237,6 +237,39 @@ def stored_xcoms(run: Any, *prefixes: str) -> list[Any]:
         return list(database.scalars(select(XComModel.value).where(XComModel.dag_run_id == run.id, is_wanted)))
 
 
+def paused_dags() -> set[str]:
+    """Return the DAGs for which the scheduler creates no runs, because they are paused or are draining before a pause."""
+    from airflow.models.dag import DagModel
+    from airflow.utils.session import create_session
+    from sqlalchemy import select
+
+    with create_session(scoped=False) as database:
+        return set(database.scalars(select(DagModel.dag_id).where(~DagModel.is_stale, DagModel.is_paused | DagModel.is_draining)))
+
+
+def dag_hashes() -> dict[str, str]:
+    """Return the hash of the latest version of each DAG that is still in a file."""
+    from airflow.models.dag import DagModel
+    from airflow.models.serialized_dag import SerializedDagModel as Serialized
+    from airflow.utils.session import create_session
+    from sqlalchemy import select
+
+    latest = select(Serialized.dag_hash).where(Serialized.dag_id == DagModel.dag_id).order_by(Serialized.created_at.desc()).limit(1)
+    with create_session(scoped=False) as database:
+        rows = database.execute(select(DagModel.dag_id, latest.scalar_subquery()).where(~DagModel.is_stale))
+        return {dag_id: dag_hash for dag_id, dag_hash in rows if dag_hash}
+
+
+def serialized_tasks(dag_id: str) -> list[dict[str, Any]]:
+    """Return the tasks of a DAG's latest version, as Airflow has stored them."""
+    from airflow.models.serialized_dag import SerializedDagModel
+    from airflow.utils.session import create_session
+
+    with create_session(scoped=False) as database:
+        row = SerializedDagModel.get(dag_id, session=database)
+        return [task["__var"] for task in row.data["dag"]["tasks"]] if row and row.data else []
+
+
 def decode_xcom(value: Any) -> Any:
     """Return the value of an XCom.  Its backend may store it elsewhere."""
     if isinstance(value, str) and value.startswith(("{", '"')):

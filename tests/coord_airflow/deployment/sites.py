@@ -97,6 +97,9 @@ class Site:
         self.start_agent()
         self.wait_until_leader()
 
+    def log(self, component: str) -> str:
+        return (self._home / f"{component}.log").read_text(errors="replace")
+
     def sensor_log(self, run: Run) -> str:
         return "".join(log.read_text() for log in self._home.glob(f"logs/dag_id={run.dag_id}/*/task_id=coord_leader/*.log"))
 

@@ -53,6 +53,31 @@ def test_move_repeats_no_interval_until_a_user_clears_it(sites: list[Site], task
     assert claim_of(run) == ("new", "success")
 
 
+PAUSED = """
+with DAG("next_year", schedule="@monthly", start_date=datetime(2100, 1, 1), tags=[ELECTION], is_paused_upon_creation=True):
+    work("report")
+"""
+
+
+def test_standby_reports_a_dag_that_is_unpaused_only_in_the_leader_and_an_agent_with_a_wrong_url(sites: list[Site]):
+    old, new = sites
+    old.lead()
+    new.stack.start_agent("--election", new.election, "--health-url", f"{new.stack.api}/api/v2/wrong")
+    for site in sites:
+        site.deploy("next_year", PAUSED)
+    poll_slowly(lambda: all(site.api.has_parsed("next_year") for site in sites), "both deployments have the DAG")
+    old.api.pause("next_year", False)
+
+    warning = "paused in new but not in old, so they do not run while new leads: next_year."
+    poll_slowly(lambda: warning in new.log("scheduler"), "the standby's scheduler names the DAG")
+    assert '<a href="../dags/next_year">next_year</a></td><td>old</td>' in new.api.status_page()
+    assert "next_year" not in old.api.status_page()
+    poll_slowly(lambda: "/api/v2/wrong has never answered" in new.api.status_page(), "the page shows the agent's error")
+
+    old.api.pause("next_year")
+    poll_slowly(lambda: "next_year" not in new.api.status_page(), "the DAG is no longer listed")
+
+
 INTERRUPTED = """
 with daily("interrupted"):
     work("load", gate="interrupted") >> work("publish")

@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
+from coord_airflow.plugins.pauses import read_unpaused_elsewhere
+from coord_core.client.operators.airflow_agents import UnhealthyAgent, read_unhealthy_agents
 from coord_core.client.operators.airflow_claims import CLAIMS, Claim, claim_of
 from coord_core.protocol.elections import Candidate
 from coord_core.protocol.locks import ListedLock, ListedSession, LockParty
@@ -54,13 +56,16 @@ class Resource:
 class Overview:
     resources: list[Resource] = field(default_factory=list)
     claims: list[Claim] = field(default_factory=list)
+    unhealthy_agents: list[UnhealthyAgent] = field(default_factory=list)
+    #: The unpaused DAGs of each other deployment.
+    unpaused_elsewhere: dict[str, set[str]] = field(default_factory=dict)
     #: The sessions of holders and waiters, as far as the connection's access token may see them.
     sessions: dict[int, ListedSession] = field(default_factory=dict)
     #: The kinds of resource whose list is truncated.  "value" stands for claimed schedule intervals.
     incomplete: set[str] = field(default_factory=set)
 
 
-async def read_overview(client: AsyncClient, rows_max: int) -> Overview:
+async def read_overview(client: AsyncClient, deployment: str, rows_max: int) -> Overview:
     """Return up to `rows_max` resources of each kind.  Raises `Unavailable` and `PermissionDenied`."""
     overview, elections = Overview(), set[str]()
     for kind in ("election", "lock", "semaphore"):
@@ -77,6 +82,9 @@ async def read_overview(client: AsyncClient, rows_max: int) -> Overview:
     parties = (party for each in overview.resources for party in (*each.holders, *each.waiters))
     overview.sessions = await _read_sessions(client, {party.session for party in parties})
     await _read_claimed_intervals(client, overview, rows_max)
+    groups = await _list_resources(client, "/", "group", overview)
+    overview.unhealthy_agents = await read_unhealthy_agents(client, (each.name for each in groups))
+    overview.unpaused_elsewhere = await read_unpaused_elsewhere(client, deployment)
     return overview
 
 

@@ -1,6 +1,7 @@
 """The page Locks and elections: shows holders, waiters and claims in the namespace of the connection `coord_default`.
 
-`overview` reads them from the cluster, and `run_links` finds their DAG runs.
+Above them, it shows what would spoil a takeover: agents that cannot lead, and DAGs that are paused only in this deployment.
+`overview` reads the cluster, and `run_links` finds the DAG runs.
 
 Rule: the page only reads, and only for Airflow users who may see the cluster activity.  It escapes names and labels, because any
 client can set them.
@@ -9,15 +10,19 @@ client can set them.
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape
+from urllib.parse import quote
 
 from airflow.api_fastapi.auth.managers.models.resource_details import AccessView
 from airflow.api_fastapi.core_api.security import requires_access_view
+from airflow.sdk import conf
 from airflow.sdk.exceptions import AirflowNotFoundException
 from fastapi import Depends, FastAPI
 from fastapi.responses import HTMLResponse
 
+from coord_airflow import internals
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.plugins.overview import CLAIMS_PER_FOLDER, Overview, Party, Resource, read_overview
+from coord_airflow.plugins.pauses import paused_only_here
 from coord_airflow.plugins.run_links import links_of
 from coord_core.client.operators.airflow_claims import Claim
 from coord_core.errors import CoordError
@@ -78,7 +83,7 @@ _HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 async def show() -> HTMLResponse:
     try:
         async with await CoordHook().aopen(label="Airflow's status page") as client:
-            overview = await read_overview(client, _ROWS_MAX)
+            overview = await read_overview(client, conf.get("coord", "deployment", fallback=""), _ROWS_MAX)
     except (CoordError, AirflowNotFoundException) as error:
         why = f"Cannot read locks and elections through the connection coord_default: {error}"
         return HTMLResponse(_PAGE.format(body=f"<p>{_escape_text(why)}</p>"), status_code=503, headers=_HEADERS)
@@ -89,7 +94,7 @@ def _render_body(overview: Overview) -> str:
     """Return the HTML of the page's body.  Blocks while it reads Airflow's database."""
     labels = {party.owner.label for resource in overview.resources for party in (*resource.holders, *resource.waiters)}
     links = links_of(labels | {_run_label(claim) for claim in overview.claims})
-    body = ""
+    body = _render_unhealthy_agents(overview) + _render_paused_dags(overview)
     for kind, (title, who, number, _) in _TABLES.items():
         rows = [row for each in overview.resources if each.row.kind == kind for row in _render_rows(each, overview, links)]
         body += _render_table(title, ("Name", who, number, "State", "For", "Expires in"), rows)
@@ -103,6 +108,28 @@ def _render_body(overview: Overview) -> str:
     if "value" in overview.incomplete:
         body += f"<p>At most the last {CLAIMS_PER_FOLDER} of each DAG: <code>coord airflow-claims ls</code> shows all.</p>"
     return body
+
+
+def _render_unhealthy_agents(overview: Overview) -> str:
+    agents = overview.unhealthy_agents
+    if not agents:
+        return ""
+    rows = [_render_row((_escape_text(agent.host), _escape_text(agent.reason))) for agent in agents[:_ROWS_MAX]]
+    advice = "<p>Check that the deployment's Airflow runs, and that the agent can reach its <code>--health-url</code>.</p>"
+    return _render_table("Agents that cannot lead", ("Host", "Reason"), rows) + advice
+
+
+def _render_paused_dags(overview: Overview) -> str:
+    found = paused_only_here(internals.paused_dags(), overview.unpaused_elsewhere) if overview.unpaused_elsewhere else {}
+    if not found:
+        return ""
+    rows = [
+        _render_row((_render_link(dag_id, {dag_id: f"dags/{quote(dag_id, safe='')}"}), _escape_text(", ".join(deployments))))
+        for dag_id, deployments in list(found.items())[:_ROWS_MAX]
+    ]
+    more = f"<p>{len(found) - len(rows)} more are paused only here.</p>" if len(found) > len(rows) else ""
+    advice = "<p>They do not run while this deployment leads. Unpause them here, or pause them in every deployment.</p>"
+    return _render_table("DAGs that are paused only here", ("DAG", "Not paused in"), rows) + more + advice
 
 
 def _render_rows(resource: Resource, overview: Overview, links: Mapping[str, str]) -> list[str]:
