@@ -6,6 +6,7 @@ worker to the triggerer and back.
 
 `coord_airflow.leader_check` decides whether a run waits, continues, or leaves the work to another one.
 `coord_airflow.standby` stops the tasks after a sensor that has not passed.
+`coord_airflow.runs.mark` lets a run wait for the former leader's run.
 
 Rule: a standby skips a run only if another deployment can do its work.  If none can, the run fails.  That includes a run with
 *local events*: asset events of a watcher with an election, or of a task that has passed a sensor here.
@@ -38,6 +39,7 @@ from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNot
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
 from coord_airflow.runs.lease import end_record_path
+from coord_airflow.runs.mark import MARK, Mark, needs_mark, why_waiting
 from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, label_of, one_of
 from coord_airflow.standby import STARTED, event_marker_paths, marker_paths, skip_guarded
@@ -67,6 +69,7 @@ class LeaderSensor(HoldLimit, Interruptible):
     Each deployment needs an agent beside its scheduler: see `coord airflow-agent --help`.  The result is
     `{"election", "member", "epoch", "session", "coord_conn_id"}`; pass it to a `Fence`.  No task after the sensor works unless
     the sensor has passed, whatever its trigger rule is.  A waiting sensor checks every 30 s, and holds no worker slot in between.
+    If the DAG has `max_active_runs=1`, the sensor also waits while a run of another deployment is at work.
 
     `scope`: what must lead.  "deployment": the deployment, through its agent.  "dag_run": this DAG run; all its sensors on the
     election pass.  "task": this task; its next try waits, and gets a new epoch.  Runs and tasks lead for `hold` seconds, or
@@ -165,6 +168,9 @@ class LeaderSensor(HoldLimit, Interruptible):
         self._requested_at: float | None = None
         # Whether the sensor waits for the end of another deployment's run.
         self._awaits_outcome = False
+        # The mark that the run takes before it passes, and the other deployment's run that had it at the last check.
+        self._mark: Mark | None = None
+        self._mark_holder: str | None = None
 
     def prepare_template(self) -> None:
         """Airflow calls this after it has read the DAG's whole file."""
@@ -300,8 +306,11 @@ class LeaderSensor(HoldLimit, Interruptible):
         return passed
 
     def _create_trigger(self, check: LeaderCheck, session: TaskSession | None, deadline: float) -> BaseTrigger:
-        from coord_airflow.triggers.leader import CandidateTrigger, LeaderTrigger
+        from coord_airflow.triggers.leader import CandidateTrigger, LeaderTrigger, MarkTrigger
 
+        if self._mark is not None and self._mark_holder is not None:
+            outlasts = self.on_unavailable == "wait"
+            return MarkTrigger(mark=self._mark.plain(), holder=self._mark_holder, outlasts=outlasts, deadline=deadline)
         if session is None:
             outlasts = self.on_unavailable == "wait"
             patient = time.time() < self._standby_deadline()
@@ -335,6 +344,11 @@ class LeaderSensor(HoldLimit, Interruptible):
             is_backfill=self._requested_at is not None and self._dag_run.run_type == "backfill",
         )
 
+    def _create_mark(self, context: Context, check: LeaderCheck) -> Mark | None:
+        if self.scope != "deployment" or not needs_mark(self._context_dag, self._dag_run):
+            return None
+        return Mark(self.coord_conn_id, check.election, check.claimant, label_of(context["ti"]))
+
     def _standby_deadline(self) -> float:
         """Return the Unix time until which the sensor waits while another deployment leads."""
         if self._awaits_outcome or not self._is_only_run:
@@ -360,6 +374,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         """
         check = self._create_leader_check(context)
         session = self._candidate_session(context)
+        self._mark, self._mark_holder = self._create_mark(context, check), None
         hook = CoordHook(self.coord_conn_id)
         hook._load_connection()  # Airflow must not be called from within our event loop
         try:
@@ -382,7 +397,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         self._candidate = None if session is None else (hook, session)
         if answer is None:
             return None
-        self._leave_claim_hint(context, check)
+        self._leave_hints(context, check, self._mark)
         if session is not None:
             self._outlast_cleared_tasks()
             self._candidate = None
@@ -401,8 +416,10 @@ class LeaderSensor(HoldLimit, Interruptible):
             raise AirflowSkipException(str(error))
         raise error
 
-    def _leave_claim_hint(self, context: Context, check: LeaderCheck) -> None:
-        """Let the end of the run record its outcome in the claim."""
+    def _leave_hints(self, context: Context, check: LeaderCheck, mark: Mark | None) -> None:
+        """Let the next tasks check the claim and renew the mark.  The end of the run records its outcome, and deletes the mark."""
+        if mark is not None:
+            context["ti"].xcom_push(f"{MARK}_{self.task_id}", mark.plain())
         if check.claim is not None:
             hint = {"claim": check.claim, "claimant": check.claimant, "ttl": self.claim_ttl, "label": label_of(context["ti"])}
             hint["records_end"] = self._requested_at is not None and has_repeatable_id(self._dag_run)
@@ -426,8 +443,11 @@ class LeaderSensor(HoldLimit, Interruptible):
             )
         return (LeadershipLost if self.on_not_leader == "fail" else AirflowSkipException)(escaped(answer.why))
 
-    def _check_leadership_for_later_task(self, context: Context, state: str) -> None:
-        """Raise unless a later task may work, although this sensor has not passed here.  `context`: of that task."""
+    def _check_leadership_for_later_task(self, context: Context, state: str) -> Mark | None:
+        """Raise unless a later task may work, although this sensor has not passed here.  `context`: of that task.
+
+        Return the mark that the task has yet to take.
+        """
         self._inspect_dag_run(context)
         hook = CoordHook(self.coord_conn_id)
         hook._load_connection()
@@ -435,10 +455,14 @@ class LeaderSensor(HoldLimit, Interruptible):
         async def query_cluster(check: LeaderCheck) -> int | MustNotRun | None:
             async with await hook.aopen(label=check.member) as client:
                 check = await self._with_stored_claim_path(client, check)
-                return 0 if await check.owns_claim(client) else await self._decide(client, check, claims=state == "success")
+                answer = 0 if await check.owns_claim(client) else await self._decide(client, check, claims=state == "success")
+                if mark is not None and isinstance(answer, int) and state == "success":
+                    await self._record_interval(client, mark)
+                return answer
 
         self._due = self._scheduled_at = None  # A user who marks the sensor asks for the interval, however old it is.
         check = self._create_leader_check(context)
+        mark = self._create_mark(context, check)
         answer = asyncio.run(query_cluster(check))
         if answer is None:
             raise LeadershipLost(f"{self.task_id} has not run, and no deployment surely leads {escaped(self.election)}")
@@ -448,7 +472,8 @@ class LeaderSensor(HoldLimit, Interruptible):
             waits = self.on_not_leader == "wait" and (answer.is_pending or not answer.is_claimed)
             fails = state == "upstream_failed" or (state == "success" and waits)
             raise LeadershipLost(escaped(answer.why)) if fails else self._must_not_run_error(answer)
-        self._leave_claim_hint(context, check)
+        self._leave_hints(context, check, mark)
+        return mark
 
     async def _with_stored_claim_path(self, client: AsyncClient, check: LeaderCheck) -> LeaderCheck:
         """Return the check with the path of a claim that is stored under the run's id, if there is one."""
@@ -459,7 +484,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         return replace(check, claim=literal)
 
     async def _decide(self, client: AsyncClient, check: LeaderCheck, *, claims: bool = True) -> int | MustNotRun | None:
-        """Return the epoch in which the run continues, `MustNotRun`, or None if no candidate is known to lead."""
+        """Return the epoch in which the run continues, `MustNotRun`, or None to check again later."""
         answer = await self._resolve_epoch(client, check, claims=claims)
         if isinstance(answer, MustNotRun) and answer.is_left_to_other_deployment:
             return replace(answer, has_local_events=await self._has_local_events(client, check))
@@ -492,10 +517,26 @@ class LeaderSensor(HoldLimit, Interruptible):
             epoch = await self._epoch_of_triggering_task(client, check)
             if epoch is None:
                 return answer
-        if not claims:
-            return epoch
+        return await self._start_run(client, check, epoch) if claims else epoch
+
+    async def _start_run(self, client: AsyncClient, check: LeaderCheck, epoch: int | None) -> int | MustNotRun | None:
+        """Take the mark, and then the claim.  In this order, the former leader's run can finish all its tasks."""
+        if self._mark is not None:
+            self._mark_holder = await self._mark.take(client, for_sensor=True)
+            if self._mark_holder is not None:
+                self.log.info("%s", escaped(why_waiting(self._mark_holder)))
+                return None
         await check.record_progress(client, self._due)
-        return await check.claim_interval(client, self.claim_ttl) or epoch
+        if taken := await check.claim_interval(client, self.claim_ttl):
+            return taken
+        if self._mark is not None:
+            self._mark = await self._record_interval(client, self._mark)
+        return epoch
+
+    async def _record_interval(self, client: AsyncClient, mark: Mark) -> Mark:
+        if self._dag_run.run_type != "scheduled":
+            return mark
+        return await mark.record_interval(client, due_time(self._context_dag, self._dag_run))
 
     async def _epoch_of_triggering_task(self, client: AsyncClient, check: LeaderCheck) -> int | None:
         """Return the epoch of the task that has started this run, if that task had passed a sensor."""

@@ -1,6 +1,6 @@
 """The triggers of `LeaderSensor`: `LeaderTrigger` waits for a deployment to lead, `CandidateTrigger` for a DAG run or a task.
 
-`WatcherLeadership` waits in the same way for an asset watcher.
+`MarkTrigger` waits for the former leader's run.  `WatcherLeadership` waits for the leadership in an asset watcher.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.leader_check import LeaderCheck, MustNotRun, read_session_ttl_s
+from coord_airflow.runs.mark import Mark, why_waiting
 from coord_airflow.session import deployment_name
 from coord_airflow.triggers.base import ChangeLogger, SessionTrigger
 from coord_core import AsyncClient, AsyncWatch, LostError, OutcomeUnknown, RetryableError
@@ -57,6 +58,36 @@ class LeaderTrigger(BaseTrigger):
             change_logger.report(f"{answer.why}; waiting")
             return False
         return answer is not None
+
+
+class MarkTrigger(BaseTrigger):
+    """Sends its event when the run `holder` no longer has the `mark`.  Otherwise it is like `LeaderTrigger`."""
+
+    def __init__(self, *, mark: dict[str, Any], holder: str, outlasts: bool, deadline: float) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.mark = mark
+        self.holder = holder
+        self.outlasts = outlasts
+        self.deadline = deadline
+
+    def serialize(self) -> tuple[str, dict[str, Any]]:
+        arguments = {name: getattr(self, name) for name in ("mark", "holder", "outlasts", "deadline")}
+        return f"{type(self).__module__}.{type(self).__qualname__}", arguments
+
+    async def run(self) -> AsyncIterator[TriggerEvent]:
+        mark, change_logger = Mark(**self.mark), ChangeLogger()
+        async with await CoordHook(mark.coord_conn_id).aopen(label=mark.label) as client:
+            while time.time() < self.deadline:
+                try:
+                    if await mark.holder(client) != self.holder:
+                        break
+                    change_logger.report(why_waiting(self.holder))
+                except (RetryableError, OutcomeUnknown) as error:
+                    change_logger.report(str(error))
+                    if not self.outlasts:
+                        break
+                await asyncio.sleep(min(_POLL_INTERVAL_S, self.deadline - time.time()))
+        yield TriggerEvent({"deadline": self.deadline})
 
 
 class WatcherLeadership:
