@@ -55,7 +55,7 @@ def first_scheduled_runs(timetable: Any, now: Any, catchup: bool, monkeypatch: p
 
 
 def dag_with(timetable: Any, catchup: bool = False) -> Any:
-    return SimpleNamespace(dag_id="d", timetable=timetable, catchup=catchup, start_date=START)
+    return SimpleNamespace(dag_id="d", timetable=timetable, catchup=catchup, start_date=START, max_active_runs=16)
 
 
 @pytest.mark.parametrize("catchup", [False, True])
