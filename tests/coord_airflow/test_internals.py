@@ -34,7 +34,6 @@ OPERATORS = {
     "ApprovalOperator": "airflow.providers.standard.operators.hitl",
     "BashOperator": "airflow.providers.standard.operators.bash",
     "HITLOperator": "airflow.providers.standard.operators.hitl",
-    "_StubOperator": "airflow.providers.standard.decorators.stub",
     "MessageQueueTrigger": "airflow.providers.common.messaging.triggers.msg_queue",
     "PythonSensor": "airflow.providers.standard.sensors.python",
     **dict.fromkeys((*decorators.SUBPROCESS_OPERATORS, "PythonOperator"), "airflow.providers.standard.operators.python"),

@@ -14,7 +14,6 @@ from coord_airflow.policy import leader_only
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import states_of
 from coord_airflow.sections import locked_section
-from coord_airflow.sensors.leader import LeaderSensor
 from coord_airflow.session import hashed_path
 
 from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture
@@ -155,16 +154,24 @@ def test_loop_in_a_section_works_only_in_the_leader(client, run, campaign, leade
 
 
 @pytest.mark.more
-def test_task_after_a_loop_fails_if_it_cannot_check_a_sensor_in_the_loop(client, run, campaign):
-    campaign("tests")
-    with DAG("sensor_in_loop", schedule=None, default_args={"topic": "/pages"}) as dag:
+def test_later_iteration_waits_for_a_busy_lock_instead_of_skipping(client, run):
+    """A skip would end the loop, and the run would succeed without the remaining iterations."""
+    rival = client.lock("/table/2")
+    assert rival.acquire(0)
+
+    def release_once_it_has_waited(context):
+        if context["loop"].index == 2 and context["task_reschedule_count"]:
+            rival.release()
+
+    with DAG("skipping_loop", schedule=None) as dag:
 
         @task_group
         def fetch():
-            LeaderSensor(task_id="leads", election="/leader") >> TopicPublishOperator(task_id="page", value="{{ loop.index }}")
+            with locked_section("/table/{{ loop.index }}", on_busy="skip", pre_execute=release_once_it_has_waited):
+                work("/table/{{ loop.index }}")
 
-        fetch.loop(max_iterations=2) >> TopicPublishOperator(task_id="after", value="after")
-    assert run(dag).states["after"] == "failed"
+        fetch.loop(max_iterations=2)
+    assert run(dag).state == "success"
     assert payloads(client) == ["1", "2"]
 
 

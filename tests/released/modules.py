@@ -26,7 +26,7 @@ INTERNAL = {
     "coord_airflow": """
         child_process mark_guard
         default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping operators.keeper
-        operators.release plugins.overview plugins.page plugins.run_links runs runs.* section_end sensors.base
+        operators.release parsing stubs plugins.overview plugins.page plugins.run_links runs runs.* section_end sensors.base
         sensors.holding session standby templates triggers.base triggers.holding triggers.renewing watchers
     """,
     "coord_tooz": "errors groups names",

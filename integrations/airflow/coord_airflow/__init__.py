@@ -20,6 +20,8 @@
     policy              `leader_only`: a cluster policy that gives each DAG a `LeaderSensor`
     standby             stops the tasks after a `LeaderSensor` that has not passed
     mark_guard          keeps `max_active_runs=1` across deployments, for the tasks after a `LeaderSensor`
+    parsing             makes sure that protected tasks start in a Python process, when a DAG's file has been read
+    stubs               adds the tasks that check a `LeaderSensor` for a task in another language
     intervals           names the interval that a DAG run claims
     get_provider_info   describes this package to Airflow
     default_args        what the tasks that coord adds inherit

@@ -165,9 +165,11 @@ class SectionGuard:
         return None if starts_section and self._ti.try_number == 1 else task.execution_timeout
 
     def _find(self, lock: RunLock) -> Mapping[str, Any] | None:
-        """Return what the run has, or None.  Raises if that is a leadership, because only the sensor can enter the election."""
+        """Return what the run has, or None.  Raises if that is a leadership that has ended."""
         if not lock.is_leadership:
             return lock.find(self._get_client(lock.sensor.coord_conn_id))
+        if not lock.output:
+            lock.lead(self._slot)
         held: Any = lock.output
         if not is_usable(self._get_client(held["coord_conn_id"]), held):
             raise LeadershipLost(

@@ -1,11 +1,13 @@
-"""Checks the paths of a mapped operator when the DAG's file is parsed.  Airflow calls its `__init__` only when a task runs."""
+"""Does for a mapped operator what others do when the DAG's file is parsed.  Airflow calls its `__init__` only when a task runs."""
 
+import functools
 from typing import Any
 
 from airflow.sdk import BaseOperator
 
 from coord_airflow.hold_limit import HoldLimit
 from coord_airflow.internals import listen
+from coord_airflow.parsing import finish_parsing
 from coord_airflow.templates import path_template
 
 
@@ -35,18 +37,19 @@ class _PathCheckingPartial:
 
     def expand(self, **lists: Any) -> Any:
         task = self._partial.expand(**lists)
-        return self._check_paths(
+        return self._prepare(
             task, [task.partial_kwargs, *({self._argument: path} for path in _literal_items(lists.get(self._argument)))]
         )
 
     def expand_kwargs(self, kwargs: Any, **options: Any) -> Any:
         task = self._partial.expand_kwargs(kwargs, **options)
-        return self._check_paths(task, [task.partial_kwargs | each for each in _literal_items(kwargs) if isinstance(each, dict)])
+        return self._prepare(task, [task.partial_kwargs | each for each in _literal_items(kwargs) if isinstance(each, dict)])
 
-    def _check_paths(self, task: Any, instances: list[dict[str, Any]]) -> Any:
+    def _prepare(self, task: Any, instances: list[dict[str, Any]]) -> Any:
         for arguments in instances:
             if self._argument in arguments:
                 path_template(self._argument, arguments[self._argument], task)
+        task.prepare_template = functools.partial(finish_parsing, task)
         return task
 
 

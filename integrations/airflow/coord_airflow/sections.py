@@ -122,10 +122,6 @@ class LockedSection(lookup("DependencyMixin")):  # type: ignore[misc]
         # A `LeaderSensor` at the start runs before the lock is acquired, so that a standby deployment takes no lock.
         gates = [task for task in _root_tasks(created) if takes(task) == "election"]
         created = [task for task in created if task not in gates]
-        for task in self._tasks:
-            if task.start_from_trigger:  # Airflow would start the task in the triggerer, where nothing checks the lock.
-                task.start_from_trigger = False
-                getattr(task, "partial_kwargs", {}).pop("start_from_trigger", None)
         for lock in self._locks:
             lock._wraps = frozenset(task.task_id for task in created)
         self._locks[0]._on_parsed = self._place_first_lock

@@ -80,17 +80,13 @@ def guard(ti: Any, sensors: list[Any], until_end: contextlib.ExitStack) -> None:
     run_first(ti.task, lambda context: passed.extend(_check_sensors(sensors, context, until_end)))
 
 
-def skip_guarded(ti: Any, *, only_without_process: bool) -> None:
-    """Let Airflow skip those tasks after the running sensor that their trigger rules would start.
-
-    That saves their processes.  A task with `start_from_trigger` has none in which it could check before its trigger runs.
-    """
+def skip_guarded(ti: Any) -> None:
+    """Let Airflow skip those tasks after the running sensor that their trigger rules would start.  That saves their processes."""
     tasks = [
         task
         for task in ti.task.get_flat_relatives()
         if task.trigger_rule != "all_success" and not _is_teardown_of_earlier_setup(ti.task, task)
     ]
-    tasks = [task for task in tasks if task.start_from_trigger or not only_without_process]
     if not tasks or ti.map_index >= 0:  # If the sensor is mapped, its other instances may still succeed.
         return
     states = states_of(ti, {task.task_id for task in tasks})
@@ -195,7 +191,7 @@ def _check_instance(instance: _SensorInstance, context: Any) -> _Permission:
     if scope != "deployment":
         if has_passed:
             raise AirflowFailException(f"{sensor.task_id} has passed in {output['member']}, not here: clear it, too")
-        return _Permission()  # The run is not a candidate, so there is nothing to check.
+        return _Permission()  # The task's `SectionGuard` enters the election.
     if sensor.is_mapped and not has_passed:
         raise AirflowFailException(f"{ti.task_id} cannot check in place of the mapped sensor {sensor.task_id}: let that run")
     return _Permission(mark=rendered()["task"]._check_leadership_for_later_task(context, state))

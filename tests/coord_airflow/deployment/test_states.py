@@ -477,13 +477,22 @@ def test_paused_run_keeps_the_lock_until_hold_expires_and_reacquires_it(api: Api
 
 
 @pytest.mark.slow
-@row("a branch leaves out the whole section, or only `lock`")
-@pytest.mark.parametrize("way", [[], ["other"]], ids=["the section", "only the lock"])
-def test_branch_that_skips_the_lock_task_takes_no_lock(api: Api, section: Section, way: list[str]):
+@row("a branch leaves out the whole section")
+def test_branch_that_skips_the_section_takes_no_lock(api: Api, section: Section):
     with section.lock:
-        run = api.run("branches", lock=section.path, way=way, free=True)
-        run.wait()
-    assert section.recorded_steps() == (ALL_STEPS[:2] if way else [])
+        api.run("branches", lock=section.path, way=[], free=True).wait()
+    assert section.recorded_steps() == []
+
+
+@pytest.mark.slow
+@row("a branch leaves out `lock`, but a trigger rule starts a task of the section")
+def test_task_waits_for_the_lock_that_a_branch_has_skipped(api: Api, section: Section):
+    with section.lock:
+        run = api.run("branches", lock=section.path, way=["other"])
+        until(section.has_waiters, "it waits", timeout_s=240)
+        assert section.recorded_steps() == []
+    run.wait()
+    assert section.recorded_steps() == ALL_STEPS[:2]
 
 
 @pytest.mark.slow

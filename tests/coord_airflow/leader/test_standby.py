@@ -80,15 +80,6 @@ def test_tasks_after_a_failed_sensor_fail_and_so_does_the_run(campaign: Any, run
 
 
 @pytest.mark.more
-def test_failed_sensor_skips_a_task_that_would_start_in_the_triggerer(campaign: Any, run: Any):
-    campaign("elsewhere")
-    with DAG("triggered", schedule=None) as dag:
-        work = sensor(on_not_leader="fail") >> Work(task_id="work", trigger_rule="all_done")
-        work.start_from_trigger = True
-    assert run(dag).states == {"leads": "failed", "work": "skipped"}
-
-
-@pytest.mark.more
 def test_tasks_in_the_leading_deployment_run_according_to_their_trigger_rules(campaign: Any, run: Any):
     campaign("tests")
     run(every_rule("leader", do_xcom_push=False))

@@ -132,7 +132,7 @@ def test_failed_item_of_a_mapped_group_delays_the_release_of_only_its_own_lock(c
 def test_lock_lease_is_limited_by_dagrun_timeout(client: coord_core.Client):
     """At a run's `dagrun_timeout`, Airflow ends it without running its teardowns.  This limit needs no listener."""
     dag = DAG("short", schedule=None, dagrun_timeout=timedelta(minutes=5))
-    sensor = LockSensor(task_id="lock", lock="/orders", ttl=60, dag=dag)
+    sensor = LockSensor(task_id="lock", lock="/orders", ttl=60)
     context = task_context() | {"dag": dag, "dag_run": SimpleNamespace(start_date=datetime.now(UTC))}
     sensor.pre_execute(context)
     sensor.execute(context)

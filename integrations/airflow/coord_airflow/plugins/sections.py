@@ -21,11 +21,6 @@ from coord_core.text import escape_log
 logger = logging.getLogger(__name__)
 escape_log(__name__)
 
-_STUB_WARNING = (
-    "%s cannot protect %s: a @task.stub runs no Python, so it can work without its lock, or in a standby;"
-    ' start the program from a BashOperator instead, or see "Tasks in other languages" in the manual of coord'
-)
-
 
 class _RunListener:
     """For the scheduler and the API server, which end runs: see `coord_airflow.runs.run_end`."""
@@ -63,16 +58,15 @@ class SectionListener(_RunListener):
     def on_task_instance_running(self, task_instance: Any) -> None:
         ti = task_instance
         try:
-            from coord_airflow import guard, standby
-            from coord_airflow.runs.shape import sections_of, stubs_under, takes
+            from coord_airflow import guard, parsing, standby
+            from coord_airflow.runs.shape import sections_of, takes
 
             sections, sensors = sections_of(ti.task), standby.sensors_before(ti)
             if sections or sensors or takes(ti.task):
                 internals.require_all(ti)
+                parsing.defer_if_only_trigger(ti.task)
             if takes(ti.task):
                 ti.task._is_guarded = True
-                if stubs := stubs_under(ti.task):
-                    logger.warning(_STUB_WARNING, ti.task_id, ", ".join(stubs))
             if sections:
                 task_pid, supervisor_pid = self._processes
                 if task_pid == os.getpid():

@@ -47,8 +47,8 @@ def finish_run(run: Any) -> None:
 def _follow_hints(values: list[Any], has_succeeded: bool) -> None:
     ended_at = time.time()
     hints = [hint for hint in map(decode_xcom, values) if not is_foreign(hint.get("session", hint)["label"])]
-    holders = {held["session"]["name"] for held in hints if "token" in held}
-    for hint in (each for each in hints if "claimant" in each or "token" in each or each["session"]["name"] not in holders):
+    holders = {held["session"]["name"] for held in hints if _is_granted(held)}
+    for hint in (each for each in hints if "claimant" in each or _is_granted(each) or each["session"]["name"] not in holders):
         for left in reversed(range(_TRIES)):
             try:
                 if "claim" in hint:
@@ -74,13 +74,24 @@ def _consequence(hint: Mapping[str, Any]) -> str:
     return "its mark may stay until it expires" if "claimant" in hint else "a lock may stay held until its lease ends"
 
 
+def _is_granted(hint: Mapping[str, Any]) -> bool:
+    return "token" in hint or "epoch" in hint
+
+
+def _is_held(client: coord_core.Client, held: Mapping[str, Any]) -> bool:
+    if "election" not in held:
+        return handle_of(client, held).is_held(held["token"])
+    leader = client.election(held["election"]).leader()
+    return leader is not None and leader.epoch == held["epoch"]
+
+
 def _release_or_leave_queue(held: Mapping[str, Any]) -> None:
-    """Release one lock, or leave one queue."""
-    hook, session, waits = CoordHook(held["coord_conn_id"]), TaskSession(**held["session"]), "token" not in held
+    """Release one lock or leadership, or leave one queue."""
+    hook, session, waits = CoordHook(held["coord_conn_id"]), TaskSession(**held["session"]), not _is_granted(held)
     with hook.open() as observer:
         if not waits:
-            # Permits that are released already become free after a safety delay.
-            if not handle_of(observer, held).is_held(held["token"]) or ("semaphore" in held and is_end_remembered(observer, held)):
+            # Permits and leaderships that are released already become free after a safety delay.
+            if not _is_held(observer, held) or ("lock" not in held and is_end_remembered(observer, held)):
                 return None
             end_leases(observer, held, QUARANTINE_S)  # Airflow may still have to end processes of the run.
         # The TTL is short: if a task of the run releases the lock at this moment, the lock may stay closed for as long.

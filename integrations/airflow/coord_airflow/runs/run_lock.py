@@ -21,12 +21,14 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from coord_airflow.hold_limit import HoldLimit
+from airflow.sdk.exceptions import AirflowFailException
+
+from coord_airflow.hold_limit import HoldLimit, is_task_test
 from coord_airflow.holding import hint_key, holders_of, name_of, session_of
 from coord_airflow.internals import context_of, lookup
 from coord_airflow.runs.lease import Lease, is_usable
-from coord_airflow.runs.shape import Section, is_in, is_looped, mapped_group, sections, takes
-from coord_airflow.runs.slots import Slot
+from coord_airflow.runs.shape import Section, is_held_by_run, is_in, is_looped, mapped_group, sections, takes
+from coord_airflow.runs.slots import Slot, waiting_since
 from coord_airflow.runs.states import ENDED, States, blocked_by_past, count, states_beside, states_of
 from coord_airflow.session import TaskSession, deployment_name, for_iteration, hashed_path, label_of
 from coord_core.errors import LeadershipLost, LockLost, LostError, OutcomeUnknown, RetryableError
@@ -40,7 +42,7 @@ escape_log(logger.name)
 
 #: Seconds between two tries while the cluster does not answer.
 _RETRY_DELAY_S = 1.0
-#: Tasks with these trigger rules run because another task has failed.  They need no lock if the failed task is the taker.
+#: Tasks with these trigger rules run because another task has failed.  They need no lock if they only follow the failed taker.
 _FAILURE_TRIGGER_RULES = ("one_failed", "all_failed")
 
 
@@ -196,20 +198,43 @@ class RunLock:
             ti.xcom_push(hint_key(held), held)
 
     def is_needed(self) -> bool:
-        """Return False if the DAG itself lets the task run although the run does not have the lock."""
-        if self.is_leadership:  # There is nothing to renew if the sensor has not passed, or if an agent leads.
-            return bool(self.output and self.output["session"])
+        """Return whether the running task, a member of the section, may work only under this lock."""
+        if self.is_leadership and (self.output or is_task_test(self._ti) or not is_held_by_run(self._taker)):
+            return bool(self.output and self.output["session"])  # If an agent leads, there is nothing to renew.
         if self.section.is_wrapped(self._ti.task_id):
             return True
         match next(iter(self._taker_states().values()), None):
-            case "skipped":
-                # Find out whether the taker skipped itself or a branch skipped it: only a task that started has the XCom of its
-                # extra link.
-                keys = [link.xcom_key for link in self._taker.operator_extra_links]
-                return any(self._ti.xcom_pull(self._taker.task_id, key=key, map_indexes=self._index) is not None for key in keys)
+            case "skipped" if not self.is_leadership and self.wanted is None:
+                if self._has_no_items():
+                    return False
+                raise AirflowFailException(
+                    f"{self._ti.task_id} works only under the lock of {self._name}, which was skipped and has no path:"
+                    " put the task after the release, or let no branch skip the task that returns the path"
+                )
             case "failed" | "upstream_failed":
-                return self._ti.task.trigger_rule not in _FAILURE_TRIGGER_RULES
+                # A task after the section's work, such as a rollback, would touch what the lock protects.
+                follows_work = self._ti.task.get_flat_relative_ids(upstream=True) & self.section.members
+                return bool(follows_work) or self._ti.task.trigger_rule not in _FAILURE_TRIGGER_RULES
         return True
+
+    def _has_no_items(self) -> bool:
+        """Return whether the taker, or its task group, is mapped over an empty list."""
+        mapped = [*self._taker.iter_mapped_task_groups(), *([self._taker] if self._taker.is_mapped else [])]
+        if not mapped or self._index >= 0:
+            return False
+        outputs = {source: self._ti.xcom_pull(source.task_id) for each in mapped for source in each.iter_mapped_dependencies()}
+        return not outputs or any(not items and (items is not None or source.is_mapped) for source, items in outputs.items())
+
+    def lead(self, slot: Slot) -> None:
+        """Enter the election in place of a sensor that has not run.  Return when the run leads, or raise as the sensor would."""
+        sensor = context_of(self._ti, self._taker, self._index)["task"]
+        sensor.scope = "dag_run"  # Several tasks may do this at the same time.
+        sensor.pre_execute(self._context)
+        if (held := sensor.poke(self._context).xcom_value) is None:
+            if time.time() >= waiting_since(self._context) + sensor.timeout:
+                raise AirflowFailException(f"{self._ti.task_id} works only while its run leads {sensor.election}: timed out")
+            slot.leave()
+        self.publish(held)
 
     def has_worked(self) -> bool:
         """Return whether another task of the section has done its work."""
@@ -225,6 +250,8 @@ class RunLock:
     def release_if_idle(self, held: Mapping[str, Any]) -> None:
         """Release the lock at the end of a task if the run would keep it for nothing."""
         section, ti = self.section, self._ti
+        if not section.ends:
+            return  # The end of the run releases it.
         if self.is_retaken(held) and all(
             state in ENDED for state in self.other_states(end.task_id for end in section.ends).values()
         ):

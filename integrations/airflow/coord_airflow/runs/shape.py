@@ -3,6 +3,8 @@
     lock >> create >> load >> unlock
                         '---> drop        (the teardown of `create`)
 
+A section without a release has all tasks after its `lock`, and ends with the run (`coord_airflow.runs.run_end`).
+
 Rule: this module alone decides which tasks belong to a section, and only from the DAG.  The guard of each task and the release both
 use it, so they agree.
 """
@@ -61,12 +63,13 @@ class Section:
 
 
 def sections(dag: Any) -> list[Section]:
-    """Return all sections of a DAG.  A lock without a release has none."""
+    """Return all sections of a DAG."""
     ends: dict[str, list[Any]] = {}
     for task in dag.tasks:
         for begin in _find_acquiring_tasks(task) if releases(task) else ():
             ends.setdefault(begin, []).append(task)
-    return [_build_section(dag.task_dict[begin], ends[begin]) for begin in sorted(ends)]
+    begins = sorted(task.task_id for task in dag.tasks if task.task_id in ends or is_held_by_run(task))
+    return [_build_section(dag.task_dict[name], ends.get(name) or _shared_ends(dag.task_dict[name], ends)) for name in begins]
 
 
 def sections_of(task: Any) -> list[Section]:
@@ -74,21 +77,14 @@ def sections_of(task: Any) -> list[Section]:
     return [section for section in sections(task.dag) if task.task_id in section.members]
 
 
-def stubs_under(begin: Any) -> list[str]:
-    """Return the ids of the `@task.stub` tasks that a lock or a `LeaderSensor` should protect.  They run without a guard."""
-    stubs = [task for task in begin.dag.tasks if is_a(task.operator_class, "_StubOperator")]
-    if not stubs:
-        return []
-    if takes(begin) == "election":
-        protected = begin.get_flat_relative_ids()
-    else:
-        protected = {name for section in sections(begin.dag) if section.begin.task_id == begin.task_id for name in section.members}
-    return sorted(task.task_id for task in stubs if task.task_id in protected)
-
-
 def takes(task: Any) -> str | None:
     """Return "lock", "semaphore" or "election" if the task takes one for the tasks after it."""
     return getattr(task.operator_class, "_takes", None) if issubclass(task.operator_class, HoldLimit) else None
+
+
+def is_held_by_run(task: Any) -> bool:
+    """Return whether the task takes something that its run holds.  A deployment's leadership is held by its agent."""
+    return takes(task) is not None and (takes(task) != "election" or _argument(task, "scope") not in (None, "deployment"))
 
 
 def releases(task: Any) -> str | None:
@@ -119,19 +115,45 @@ def is_in(task: Any, group: str | None) -> bool:
 
 def is_looped(task: Any) -> bool:
     """Return whether a task is in a task loop."""
-    return lookup("get_enclosing_loop")(task) is not None
+    return loop_of(task) is not None
+
+
+def loop_of(task: Any) -> str | None:
+    """Return the id of the task loop around a task."""
+    loop = lookup("get_enclosing_loop")(task)
+    return None if loop is None else str(loop.group_id)
 
 
 def _build_section(begin: Any, ends: list[Any]) -> Section:
     tasks, later = begin.dag.task_dict, begin.get_flat_relative_ids()
     inside = (later & _relative_ids(ends, upstream=True)) | (_wrapped_task_ids(begin) & tasks.keys())
+    beside = later - inside - _relative_ids(ends, upstream=False) - {end.task_id for end in ends}
     # Add teardowns separately: Airflow does not make a task group's teardown upstream of the task after that group.
-    teardowns = {name for name in later - inside - _relative_ids(ends, upstream=False) if tasks[name].is_teardown}
+    teardowns = {name for name in beside if tasks[name].is_teardown}
+    if not inside:  # There is no release, or it follows no work.
+        inside = beside - teardowns
     while found := {name for name in teardowns - inside if _is_teardown_of_section(tasks[name], inside, begin)}:
         inside |= found
     inner_begins = {name for name in inside if takes(tasks[name]) in ("lock", "semaphore")}
     members = {name for name in inside if not (releases(tasks[name]) or issubclass(tasks[name].operator_class, HoldLimit))}
     return Section(begin, ends, frozenset(members), frozenset(inner_begins))
+
+
+def _shared_ends(begin: Any, ends: dict[str, list[Any]]) -> list[Any]:
+    """Return the later tasks that resign for another sensor.  All sensors of a run share its leadership of an election."""
+
+    def election(task: Any) -> Any:
+        return _argument(task, "election") if takes(task) == "election" and _argument(task, "scope") == "dag_run" else None
+
+    if election(begin) is None:
+        return []
+    same = [name for name in ends if election(begin.dag.task_dict[name]) == election(begin)]
+    return [end for name in same for end in ends[name] if end.task_id in begin.get_flat_relative_ids()]
+
+
+def _argument(task: Any, name: str) -> Any:
+    """Return an argument of a task.  None if the task is mapped, and `partial` does not have that argument."""
+    return task.partial_kwargs.get(name) if task.is_mapped else getattr(task, name)
 
 
 def _is_teardown_of_section(teardown: Any, inside: set[str], begin: Any) -> bool:

@@ -28,6 +28,7 @@ from coord_airflow.hold_limit import HOLD_S, HoldLimit
 from coord_airflow.holding import WAITS, hint_key, name_of, render_order
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.links import show_links
+from coord_airflow.parsing import finish_parsing
 from coord_airflow.runs.deadlock import UNUSED_S, Deadlock, OtherLocks
 from coord_airflow.runs.lease import HOLD_S_MIN, end_leases
 from coord_airflow.runs.run_lock import RunLock, RunLocks, turn_path
@@ -65,7 +66,7 @@ class Wait:
     context: Any = None
     slot: Slot = field(default_factory=lambda: Slot({}))
     others: OtherLocks = field(default_factory=OtherLocks)
-    #: None: no task releases the lock, so it has no section.
+    #: None: the task runs without a DAG.
     lock: RunLock | None = None
     #: False: a task of the section waits in place of the taker.
     is_taker: bool = True
@@ -150,6 +151,7 @@ class HoldingSensor(HoldLimit, Interruptible):
     def prepare_template(self) -> None:
         if self._on_parsed is not None:
             self._on_parsed()
+        finish_parsing(self)
 
     def update_relative(self, other: Any, upstream: bool = True, edge_modifier: Any = None) -> None:
         """Refuse a watcher, `list(dag.tasks) >> watcher()`.  Airflow's own error would name no task."""
@@ -163,6 +165,8 @@ class HoldingSensor(HoldLimit, Interruptible):
     def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self._rank = render_order(self, self.order, context)
+        if (loop := context["ti"].loop) is not None and loop.index > 1:
+            self.on_busy = "wait"  # A skip would end the loop, and the run would succeed with a part of its work.
 
     def execute(self, context: Context) -> Any:
         if not self._is_guarded and self._find_own_lock(context) is not None:
@@ -394,8 +398,8 @@ class HoldingSensor(HoldLimit, Interruptible):
     def _initial_lease_s(self) -> float:
         """Return for how long the run has the lock before one of its tasks renews it.  After that, the task reacquires it."""
         section = None if self._wait.lock is None else self._wait.lock.section
-        if section is None or not section.members or any(task.start_from_trigger for task in section.tasks()):
-            return self._hold_s()  # Use the full hold time, because there may be no task process to renew the lock.
+        if section is None or not section.members:
+            return self._hold_s()  # Use the full hold time, because no task will renew the lock.
         return min(self._hold_s(), UNUSED_S if section.needs_more_locks() else max(self.ttl, UNUSED_S))
 
     def _report_holder(self, handle: Any, session: TaskSession) -> None:

@@ -26,18 +26,18 @@ from airflow.sdk import Context, PokeReturnValue, conf
 from airflow.sdk.exceptions import (
     AirflowFailException,
     AirflowRescheduleException,
-    AirflowSensorTimeout,
     AirflowSkipException,
     TaskDeferred,
 )
 
 from coord_airflow.hold_limit import HOLD_S, START_AGAIN_AFTER_S, HoldLimit, is_dag_test
-from coord_airflow.holding import CLAIM
+from coord_airflow.holding import CLAIM, hint_key
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.intervals import CLAIM_TTL_S_MIN, claim_name, default_claim_ttl_s, due_time, has_repeatable_id, request_time
 from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
+from coord_airflow.parsing import finish_parsing
 from coord_airflow.runs.lease import end_record_path
 from coord_airflow.runs.mark import MARK, Mark, needs_mark, why_waiting
 from coord_airflow.sensors.base import Interruptible, defer_until
@@ -72,8 +72,9 @@ class LeaderSensor(HoldLimit, Interruptible):
     If the DAG has `max_active_runs=1`, the sensor also waits while a run of another deployment is at work.
 
     `scope`: what must lead.  "deployment": the deployment, through its agent.  "dag_run": this DAG run; all its sensors on the
-    election pass.  "task": this task; its next try waits, and gets a new epoch.  Runs and tasks lead for `hold` seconds, or
-    until a `ResignOperator` runs.  The tasks before that operator renew the leadership, and are stopped if it is lost.
+    election pass.  "task": this task; its next try waits, and gets a new epoch.  Runs and tasks lead until a
+    `ResignOperator` runs, or else until the run ends.  The tasks in between renew the leadership for `hold` seconds, and are
+    stopped if it is lost.
 
     `member`: name of the deployment, as configured for its agent.  Default: `[coord] deployment`.
 
@@ -174,7 +175,7 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     def prepare_template(self) -> None:
         """Airflow calls this after it has read the DAG's whole file."""
-        super().prepare_template()
+        finish_parsing(self)
         is_only_way_in = all(isinstance(root, LeaderSensor) and root.election == self.election for root in self.dag.roots)
         # Without `unscheduled_timeout`, each deployment is meant to get all events.
         if self.scope == "deployment" and is_only_way_in and self.unscheduled_timeout is not None:
@@ -270,17 +271,12 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     @contextlib.contextmanager
     def _skipping_next_tasks(self, context: Context) -> Iterator[None]:
-        """Let Airflow skip the next tasks if the sensor ends without passing, and has no retry."""
-        ti: Any = context["ti"]
+        """Let Airflow skip the next tasks if the sensor skips."""
         try:
             yield
-        except TaskDeferred, AirflowRescheduleException:
-            raise
-        except (Exception, AirflowSensorTimeout) as error:
-            is_skipped = isinstance(error, AirflowSkipException)
+        except AirflowSkipException:
             try:
-                if is_skipped or isinstance(error, AirflowSensorTimeout | AirflowFailException) or ti.try_number > ti.max_tries:
-                    skip_guarded(ti, only_without_process=not is_skipped)
+                skip_guarded(context["ti"])
             except Exception as other:  # noqa: BLE001 -- each task checks for itself, too
                 self.log.warning("could not let Airflow skip the next tasks: %r", other)
             raise
@@ -399,6 +395,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             return None
         self._leave_hints(context, check, self._mark)
         if session is not None:
+            context["ti"].xcom_push(hint_key(answer), answer)  # The end of the run resigns if no task has.
             self._outlast_cleared_tasks()
             self._candidate = None
         return answer

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class LockSensor(HoldingSensor):
-    """Waits for a lock, and keeps it for the next tasks until a `ReleaseLockOperator` releases it.
+    """Waits for a lock, and keeps it for the next tasks until a `ReleaseLockOperator` releases it, or the run ends.
 
         lock = LockSensor(task_id="lock", lock="/warehouse/orders", deferrable=True, timeout=3600)
         unlock = ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
