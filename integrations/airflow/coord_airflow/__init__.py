@@ -8,7 +8,7 @@
     sensors/            wait in a worker for a lock, for permits, for leadership or for a message
     triggers/           the same in the triggerer
     fence               checks within a task that its lock or leadership is still valid
-    plugins/            the status page in Airflow's web interface, events for a topic, and the listener for sections
+    plugins/            the status page, the check for paused DAGs, events for a topic, and the listener for sections
     runs/               takes, renews and releases the locks and the mark of a DAG run
     guard               lets the tasks of a section work only while their run has the lock
     templates           checks and converts arguments that Airflow renders
