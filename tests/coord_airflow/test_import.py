@@ -70,7 +70,7 @@ def test_older_airflow_loads_the_plugins_and_refuses_all_that_dags_use():
     package = PROVIDER_DIR / "coord_airflow"
     paths = [path for folder in ("hooks", "operators", "sensors", "triggers") for path in package.glob(f"{folder}/[a-z]*.py")]
     names = [f"{path.parent.name}.{path.stem}" for path in paths] + ["decorators", "fence", "sections"]
-    names.remove("sensors.base")  # It has nothing of coord's.
+    names = [name for name in names if name not in ("sensors.base", "sensors.topic_group")]  # No DAG imports these.
     done = subprocess.run([sys.executable, "-c", OLD_AIRFLOW_SCRIPT, *names], check=True, capture_output=True, text=True)
     error = "coord needs Airflow 3.4 or newer, and this is Airflow 3.3.2: upgrade Airflow, or install coord 0.9.0"
     assert done.stdout.splitlines()[-len(names) :] == [f"{name}: {error}" for name in names]

@@ -3,7 +3,6 @@
 # ruff: noqa: F811 -- fixtures are imported
 
 from datetime import timedelta
-from hashlib import sha256
 
 import pytest
 from airflow.sdk import DAG, task, task_group
@@ -14,7 +13,6 @@ from coord_airflow.policy import leader_only
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import states_of
 from coord_airflow.sections import locked_section
-from coord_airflow.session import hashed_path
 
 from tests.coord_airflow.leader.deployments import campaign  # noqa: F401 -- a fixture
 
@@ -62,25 +60,6 @@ def test_mapped_task_publishes_each_item_in_each_iteration(client, run):
         fetch.loop(max_iterations=2)
     assert run(dag).state == "success"
     assert sorted(payloads(client)) == list("aabbcc")
-
-
-def test_first_iteration_and_tasks_outside_a_loop_keep_their_released_keys(client, run):
-    """The cluster has stored these keys.  A task that is retried after an upgrade must not publish again."""
-
-    def publish_as_released(context):
-        ti = context["ti"]
-        name = hashed_path("tests", ti.dag_id, ti.run_id, ti.task_id, -1)
-        client.topic("/pages").publish(b"earlier", once=f"/airflow/published/{sha256(name.encode()).hexdigest()}")
-
-    with DAG("upgraded_pages", schedule=None, default_args={"topic": "/pages"}) as dag:
-
-        @task_group
-        def fetch():
-            TopicPublishOperator(task_id="announce", value="{{ loop.index }}", pre_execute=publish_as_released)
-
-        TopicPublishOperator(task_id="start", value="start", pre_execute=publish_as_released) >> fetch.loop(max_iterations=2)
-    assert run(dag).state == "success"
-    assert payloads(client) == ["earlier", "earlier", "2"]
 
 
 @task

@@ -54,8 +54,8 @@ STORED_TRIGGERS = [
     ("0.1.0", "leader.LeaderTrigger", LEADER, {"deadline": 1.0}),
     ("0.6.0", "leader.LeaderTrigger", LEADER | {"question": QUESTION | TIMES}, {"deadline": 1.0}),
     ("0.10.0", "leader.MarkTrigger", {"mark": MARK, "holder": "[]", "outlasts": True, "deadline": 1.0}, {"deadline": 1.0}),
-    ("0.1.0", "topic.TopicTrigger", TOPIC, {"deadline": 1.0, "offset": 7}),
-    ("0.2.0", "topic.TopicTrigger", TOPIC | {"number": 1}, {"deadline": 1.0, "offset": 7}),
+    ("0.1.0", "topic.TopicTrigger", TOPIC, {"deadline": 1.0, "offset": 7, "number": 0}),
+    ("0.2.0", "topic.TopicTrigger", TOPIC | {"number": 1}, {"deadline": 1.0, "offset": 7, "number": 1}),
 ]
 
 

@@ -168,7 +168,7 @@ def test_native_template_rendering_yields_the_same_lock_and_topic_names(client: 
 
 def test_start_that_is_not_an_offset_is_refused(client: coord_core.Client):
     with pytest.raises(coord_core.InvalidRequest, match="start must be an offset or 'earliest', not None"):
-        TopicSensor(task_id="wait", topic="/x", start=None)._find_message_with(client)  # type: ignore[arg-type]
+        TopicSensor(task_id="wait", topic="/x", start=None).poke({})  # type: ignore[arg-type]
 
 
 def test_dates_are_published_as_their_template_text(client: coord_core.Client):

@@ -65,11 +65,11 @@ def test_each_sensor_of_a_group_gets_its_own_message(client: coord_core.Client, 
     found = TopicTrigger._wait_for_message
     committed = []
 
-    async def publish_and_find(self: TopicTrigger) -> int:
+    async def publish_and_find(self: TopicTrigger) -> coord_core.TopicMessage:
         client.topic("/orders").publish(b"two")
-        offset = await found(self)
+        message = await found(self)
         committed.append(topic.committed("etl"))
-        return offset
+        return message
 
     monkeypatch.setattr(TopicTrigger, "_wait_for_message", publish_and_find)
     with DAG("group", schedule=None) as dag:
@@ -112,7 +112,7 @@ async def test_trigger_whose_start_is_beyond_the_end_searches_the_whole_topic(cl
 
 
 async def test_trigger_waits_for_as_long_as_the_group_has_another_consumer(client: coord_core.Client):
-    """No worker could continue earlier.  Messages that the other consumer has processed do not count."""
+    """No worker could continue earlier.  The worker checks whether the message is still free."""
 
     async def found(deadline_s: float) -> int:
         trigger = TopicTrigger(
@@ -134,4 +134,4 @@ async def test_trigger_waits_for_as_long_as_the_group_has_another_consumer(clien
     assert await found(0.5) == 0, "it ends with its deadline, where it began"
     await asyncio.to_thread(topic.commit, "etl", 2)
     await asyncio.to_thread(topic.release, "etl")
-    assert await found(60) == 3
+    assert await found(60) == 1

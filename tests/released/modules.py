@@ -27,7 +27,7 @@ INTERNAL = {
         child_process mark_guard
         default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping operators.keeper
         operators.release parsing stubs plugins.overview plugins.page plugins.run_links runs runs.* section_end sensors.base
-        sensors.holding session standby templates triggers.base triggers.holding triggers.renewing watchers
+        sensors.holding sensors.topic_group session standby templates triggers.base triggers.holding triggers.renewing watchers
     """,
     "coord_tooz": "errors groups names",
 }

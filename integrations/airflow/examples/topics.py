@@ -16,7 +16,7 @@ with DAG("load", schedule=None) as loading:
     TopicPublishOperator(task_id="tell", topic="/warehouse/loaded", key="orders", value={"table": "orders", "rows": load()})
 
 with DAG("report", schedule=None) as reporting:
-    loaded = TopicSensor(task_id="wait", topic="/warehouse/loaded", group="report", deferrable=True, timeout=timedelta(hours=2))
+    loaded = TopicSensor(task_id="wait", topic="/warehouse/loaded", group="report", timeout=timedelta(hours=2))
 
     @task
     def report(offset: int) -> str:

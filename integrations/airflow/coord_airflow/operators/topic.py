@@ -12,9 +12,11 @@ from airflow.sdk import BaseOperator, Context
 from coord_airflow.fence import Fence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.mapping import partial_with_path
-from coord_airflow.session import TaskSession, for_iteration
 from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import OutcomeUnknown
+
+#: The key in Airflow's task state store.
+_FIRST_TRY = "coord_first_try"
 
 
 class TopicPublishOperator(BaseOperator):
@@ -22,14 +24,14 @@ class TopicPublishOperator(BaseOperator):
 
         TopicPublishOperator(task_id="publish", topic="/loaded", key="orders", value={"day": "{{ ds }}"})
 
-    Returns the offset of the message; `CoordHook().read(topic, offset)` reads it.  A retry or a cleared task does not publish the
-    message again.
+    Returns the offset of the message; `CoordHook().read(topic, offset)` reads it.  A retry does not publish the message again.  A
+    cleared task does.
 
     `value`: text or bytes; anything else is written as JSON.
     `key`, `headers`: the key and the headers of the message.
 
     `idempotency_key`: within seven days, only the first message with this key is published, and later calls return its offset.
-    The default is a key for this task of this DAG run, and in a task loop for this iteration.
+    That includes cleared tasks, other tasks and other deployments.
 
     `fence`: the output of a task that took a lock, or of a `LeaderSensor`.  If that lock or leadership is lost when the message
     would be added, the operator publishes nothing and raises `StaleToken`.
@@ -64,9 +66,7 @@ class TopicPublishOperator(BaseOperator):
         headers: Any = {
             _text_or_bytes("headers", name): _text_or_bytes("headers", value) for name, value in (self.headers or {}).items()
         }
-        name = optional_text("idempotency_key", self.idempotency_key or None)
-        if not name:
-            name = for_iteration(TaskSession.of(context).name, context["ti"])
+        name = optional_text("idempotency_key", self.idempotency_key or None) or self._first_try_id(context)
         once = f"/airflow/published/{sha256(name.encode()).hexdigest()}"
         held = None if self.fence is None else Fence(self.fence)
         fence = None if held is None else (held.path, held.token)
@@ -79,6 +79,19 @@ class TopicPublishOperator(BaseOperator):
                     self.log.warning("%s; publishing again, which does not add the message twice", error)
         finally:
             hook.close()
+
+    def _first_try_id(self, context: Context) -> str:
+        """Return the id of this task's first try since it was last cleared.  No other task, run or deployment has that id.
+
+        Only some ways to clear a task discard its state.  But each one raises its `max_tries`, unless `retries` was lowered.
+        """
+        ti, store = context["ti"], context["task_state_store"]
+        limits = [ti.max_tries, self.retries]
+        first: Any = store.get(_FIRST_TRY) if ti.try_number > 1 else None
+        if first is None or first["limits"] != limits:
+            first = {"id": str(ti.id), "limits": limits}
+            store.set(_FIRST_TRY, first)
+        return str(first["id"])
 
 
 def _text_or_bytes(argument: str, given: Any) -> str | bytes | None:

@@ -1,30 +1,49 @@
 """`TopicSensor`: waits for a message in a topic."""
 
 import time
+from bisect import bisect_right
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from airflow.sdk import BaseSensorOperator, Context, PokeReturnValue, conf
+from airflow.sdk.exceptions import AirflowRescheduleException, AirflowTaskTimeout
 
+from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.mapping import partial_with_path
+from coord_airflow.runs.slots import Slot, waiting_since
 from coord_airflow.sensors.base import defer_until
+from coord_airflow.sensors.topic_group import TEMPORARY_ERRORS, SensorGroup
+from coord_airflow.session import hashed_path
 from coord_airflow.templates import optional_text, path_template, template, text
-from coord_core.errors import InvalidRequest, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
-from coord_core.text import escaped
+from coord_core.errors import InvalidRequest, OutcomeUnknown
 
 if TYPE_CHECKING:
     from coord_airflow.triggers.topic import TopicTrigger
-    from coord_core import Client, DistributedTopic
+    from coord_core import Client, DistributedTopic, TopicStatus
 
 #: Messages per request.
 _BATCH_SIZE = 1_000
+#: The key in Airflow's task state store.
+_POSITION = "coord_topic_position"
+_DAG_TEST_POKE_INTERVAL_S = 1.0
+
+
+class _Position(NamedTuple):
+    """Where a search continues."""
+
+    #: The number of the topic.  A topic that is created again has another one, and its offsets start at 0.
+    number: int = 0
+    #: The first message that was not checked.
+    offset: int = 0
+    #: How often the group had moved back.  That makes earlier messages free again.
+    rewinds: int = 0
 
 
 class TopicSensor(BaseSensorOperator):
     """Waits for the first message of a topic that matches.
 
-        TopicSensor(task_id="wait", topic="/loaded", key="orders", contains="{{ ds }}", deferrable=True)
+        TopicSensor(task_id="wait", topic="/loaded", key="orders", contains="{{ ds }}")
 
     Returns the offset of the message; `CoordHook().read(topic, offset)` reads it.
 
@@ -32,11 +51,14 @@ class TopicSensor(BaseSensorOperator):
     `contains`: text that the message must contain; not a regular expression.
     `start`: offset of the first message to check, or "earliest".
 
-    `group`: a consumer group, used instead of `start`.  Each message lets only one sensor of the group continue, and the next
-    sensor starts behind it.  Messages in between that do not match are skipped for the whole group.  If a sensor is killed just
-    after it found its message, that message is used up.
+    `group`: a consumer group, used instead of `start`.  Each message lets only one sensor of the group continue.  A retried or
+    cleared sensor finds its message again.  Messages that do not match stay for the group's other sensors.
 
-    Raises `AirflowSensorTimeout` after `timeout`, and `InvalidRequest` if `start` is beyond the topic's end.
+    `mode`: by default, the sensor is rescheduled, so it has no worker slot between two checks.
+    `deferrable`: wait in the triggerer, which notices a message at once.
+
+    Raises `AirflowSensorTimeout` after `timeout`, `InvalidRequest` if `start` is beyond the topic's end, and `NotFound` if the
+    message that it has found for its group has been deleted since.
     """
 
     template_fields: Sequence[str] = ("topic", "start", "group", "key", "contains")
@@ -52,9 +74,10 @@ class TopicSensor(BaseSensorOperator):
         contains: str | None = None,
         coord_conn_id: str = CoordHook.default_conn_name,
         deferrable: bool = conf.getboolean("operators", "default_deferrable", fallback=False),
+        mode: str | None = None,
         **kwargs: Any,
     ) -> None:
-        super().__init__(**kwargs)
+        super().__init__(mode="reschedule" if mode is None else mode, **kwargs)
         self.topic = path_template("topic", topic, self)
         self.start = template("start", start, self)
         self.group = template("group", group, self)
@@ -62,8 +85,8 @@ class TopicSensor(BaseSensorOperator):
         self.contains = template("contains", contains, self)
         self.coord_conn_id = coord_conn_id
         self.deferrable = deferrable
-        # Offset of the first unchecked message, and the topic's unique number, which changes if the topic is created again.
-        self._next = self._number = 0
+        self._has_default_mode = mode is None
+        self._position = _Position()
 
     def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
@@ -73,22 +96,42 @@ class TopicSensor(BaseSensorOperator):
         self.contains = optional_text("contains", self.contains)
 
     def execute(self, context: Context) -> Any:
-        if not self.deferrable:
+        if self.deferrable:
+            return self._find_or_defer(context, time.time() + self.timeout)
+        if not self._has_default_mode:
             return super().execute(context)
-        return self._find_or_defer(time.time() + self.timeout)
+        if not Slot(context).can_leave:
+            self.mode = "poke"
+        elif is_dag_test(context["dag_run"]):
+            self.poke_interval = min(self.poke_interval, _DAG_TEST_POKE_INTERVAL_S)
+        try:
+            return super().execute(context)
+        except AirflowRescheduleException:
+            # Airflow starts `execution_timeout` again after each reschedule.
+            if self.execution_timeout and time.time() - waiting_since(context) >= self.execution_timeout.total_seconds():
+                raise AirflowTaskTimeout("the task has waited for its execution_timeout") from None
+            raise
 
     def execute_complete(self, context: Context, event: dict[str, Any]) -> int:
         """Search again: another sensor of the group may have taken the message."""
-        self._next = event["offset"]
-        return self._find_or_defer(event["deadline"])
+        self._load_position(context)
+        if event.get("number") == self._position.number:
+            self._position = self._position._replace(offset=event["offset"])
+        return self._find_or_defer(context, event["deadline"])
 
     def poke(self, context: Context) -> PokeReturnValue:
-        found = self._find_message()
+        if self.reschedule:
+            self._load_position(context)
+        before = self._position
+        found = self._find_message(context)
+        if found is None and self.reschedule and self._position != before:
+            self._store_position(context)
         return PokeReturnValue(found is not None, found)
 
-    def _find_or_defer(self, deadline: float) -> int:
-        found = self._find_message()
+    def _find_or_defer(self, context: Context, deadline: float) -> int:
+        found = self._find_message(context)
         if found is None:
+            self._store_position(context)
             defer_until(self, deadline, self._create_trigger(deadline))
         return found
 
@@ -97,8 +140,8 @@ class TopicSensor(BaseSensorOperator):
 
         return TopicTrigger(
             topic=self.topic,
-            start=self._next,
-            number=self._number,
+            start=self._position.offset,
+            number=self._position.number,
             group=self.group,
             key=self.key,
             contains=self.contains,
@@ -106,49 +149,78 @@ class TopicSensor(BaseSensorOperator):
             coord_conn_id=self.coord_conn_id,
         )
 
-    def _find_message(self) -> int | None:
+    # --- the position, between two processes --------------------------------------------------------------------------------------
+
+    def _search_id(self, context: Context) -> str:
+        """Return what a position is valid for.  Each process renders the arguments again."""
+        return hashed_path(
+            str(context["ti"].id), self.coord_conn_id, self.topic, str(self.start), self.group, self.key, self.contains
+        )
+
+    def _load_position(self, context: Context) -> None:
+        stored: Any = context["task_state_store"].get(_POSITION) if "task_state_store" in context else None
+        if stored is not None and stored["search"] == self._search_id(context):
+            self._position = _Position(*stored["position"])
+
+    def _store_position(self, context: Context) -> None:
+        if "task_state_store" in context:
+            context["task_state_store"].set(_POSITION, {"search": self._search_id(context), "position": list(self._position)})
+
+    # --- searching ----------------------------------------------------------------------------------------------------------------
+
+    def _find_message(self, context: Context) -> int | None:
         """Return the offset of the message, or None if there is none yet or the cluster did not answer."""
         hook = CoordHook(self.coord_conn_id)
-        try:
-            with hook.open(label=self.task_id) as client:
-                return self._find_message_with(client)
-        except (RetryableError, OutcomeUnknown, LostError, NotHolder) as error:
-            self.log.warning("%s; trying again", error)
-            return None
+        while True:
+            try:
+                with hook.open(label=self.task_id) as client:
+                    if self.group is None:
+                        return self._find_in_topic(client.topic(self.topic))
+                    return self._find_in_group(client, self.group, context)
+            except TEMPORARY_ERRORS as error:
+                self.log.warning("%s; trying again", error)
+                if not isinstance(error, OutcomeUnknown):  # Otherwise the sensor may have taken its message.
+                    return None
 
-    def _find_message_with(self, client: Client) -> int | None:
-        topic = client.topic(self.topic)
-        if self.group is None:
-            return self._search_topic(topic, _parse_offset(self.start))
-        try:
-            claim = topic.claim(self.group)
-        except NotFound:
-            return None
-        if claim is None:
-            self.log.info("another consumer is using the group %s; waiting", escaped(self.group))
-            return None
-        # Closing the client lets another consumer read for the group.
-        found = self._search_topic(topic, claim.committed or 0)
-        if found is not None:
-            topic.commit(self.group, found + 1)
-        return found
+    def _find_in_topic(self, topic: DistributedTopic) -> int | None:
+        start, status = _parse_offset(self.start), topic.info()
+        return None if status is None else self._search(topic, status, [(start, status.end)])
 
-    def _search_topic(self, topic: DistributedTopic, start: int) -> int | None:
+    def _find_in_group(self, client: Client, name: str, context: Context) -> int | None:
         from coord_airflow.triggers.topic import matches
 
-        status = topic.info()
+        group = SensorGroup(client, self.topic, name, context)
+        status, own = group.claim(), group.own_message()
+        if own is not None and matches(own, self.key, self.contains):
+            self.log.info("this task has found the message %d before", own.offset)
+            return own.offset
         if status is None:
             return None
-        is_another_topic = self._number not in (0, status.number) or self._next > status.end
-        if is_another_topic:  # the offsets of a topic that was deleted and created again start at 0
-            self._next = 0
-        self._number = status.number
-        self._next = max(self._next, start)
-        while messages := topic.read(self._next, _BATCH_SIZE):
+        found = self._search(client.topic(self.topic), status, group.free_ranges(status), group.record.rewinds)
+        if found is not None:
+            group.take(found, status)
+        return found
+
+    def _search(self, topic: DistributedTopic, status: TopicStatus, ranges: list[tuple[int, int]], rewinds: int = 0) -> int | None:
+        """Return the offset of the first message that matches, in these ranges and from the position on."""
+        from coord_airflow.triggers.topic import matches
+
+        position = self._position
+        if (position.number, position.rewinds) != (status.number, rewinds) or position.offset > status.end:
+            position = _Position(status.number, 0, rewinds)
+        starts = [start for start, _ in ranges]
+        self._position = position._replace(offset=max(position.offset, starts[0]))
+        while messages := topic.read(self._position.offset, _BATCH_SIZE):
+            if messages[0].topic_number != status.number:
+                return None  # The next check searches the new topic.
             for message in messages:
-                if matches(message, self.key, self.contains):
+                if message.offset >= status.end:
+                    return None
+                if message.offset < ranges[bisect_right(starts, message.offset) - 1][1] and matches(
+                    message, self.key, self.contains
+                ):
                     return message.offset
-            self._next = messages[-1].offset + 1
+                self._position = position._replace(offset=message.offset + 1)
         return None
 
 

@@ -30,9 +30,8 @@ def matches(message: TopicMessage, key: str | None, text: str | None) -> bool:
 class TopicTrigger(BaseTrigger):
     """Sends its event when the topic has a message that matches, or at `deadline`.  `TopicSensor(deferrable=True)` creates it.
 
-    It searches from the offset `start`.  With a `group`, it looks for a message that the group has not processed, and sends the
-    event when the group has no consumer, so that the worker can become the consumer.  The trigger itself claims and commits
-    nothing.
+    It searches from the offset `start`.  With a `group`, it sends the event when the group has no consumer, so that the worker
+    can become the consumer, and check whether the message is still free.  The trigger itself claims and commits nothing.
 
     `number`: of the topic to which `start` belongs.  If the topic was deleted and created again, the trigger searches all of it.
     Stored triggers of 0.1.0 have no number.
@@ -67,42 +66,42 @@ class TopicTrigger(BaseTrigger):
         return f"{type(self).__module__}.{type(self).__qualname__}", {name: getattr(self, name) for name in names}
 
     async def run(self) -> AsyncIterator[TriggerEvent]:
-        offset = self.start
+        offset, number = self.start, self.number
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, self.deadline - time.time())):
-                offset = await self._wait_for_message()
-        yield TriggerEvent({"deadline": self.deadline, "offset": offset})
+                message = await self._wait_for_message()
+                offset, number = message.offset, message.topic_number
+        yield TriggerEvent({"deadline": self.deadline, "offset": offset, "number": number})
 
-    async def _wait_for_message(self) -> int:
+    async def _wait_for_message(self) -> TopicMessage:
         client = await CoordHook(self.coord_conn_id).aopen(label=f"waits for a message of {self.topic}")
         async with client:
             topic, start = client.topic(self.topic), self.start
             if self.number and (status := await self._read_status(topic)) is not None and status.number != self.number:
                 start = 0
-            while (offset := await self._search_topic(topic, start)) < (committed := await self._committed_offset(topic)):
-                start = committed
-            return offset
+            message = await self._search_topic(topic, start)
+            if self.group is not None:
+                await self._wait_for_group(topic)
+            return message
 
-    async def _search_topic(self, topic: AsyncDistributedTopic, start: int) -> int:
+    async def _search_topic(self, topic: AsyncDistributedTopic, start: int) -> TopicMessage:
         # Close the subscription before waiting for anything else: publishers may wait for their subscribers.
         try:
             async with topic.subscribe(start) as messages:
                 async for message in messages:
                     if matches(message, self.key, self.contains):
-                        return message.offset
+                        return message
         except InvalidRequest:
             if start <= 0:
                 raise
             return await self._search_topic(topic, 0)  # the topic that had this offset was deleted
         raise RuntimeError("the subscription ended although it was not closed")
 
-    async def _committed_offset(self, topic: AsyncDistributedTopic) -> int:
-        """Wait until the group has no consumer; return the offset of its first unprocessed message."""
-        while True:
-            status = await self._read_status(topic)
-            group = next((group for group in status.groups if group.name == self.group), None) if status else None
-            if group is None or group.owner is None:
-                return (group and group.committed) or 0
+    async def _wait_for_group(self, topic: AsyncDistributedTopic) -> None:
+        """Wait until the group has no consumer."""
+        while status := await self._read_status(topic):
+            if all(group.owner is None for group in status.groups if group.name == self.group):
+                return
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _read_status(self, topic: AsyncDistributedTopic) -> TopicStatus | None:
