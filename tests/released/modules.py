@@ -24,10 +24,10 @@ INTERNAL = {
         tasks.* throttled_log waiting.* watching watching.* worker.* workflows workflows.*
     """,
     "coord_airflow": """
-        child_process mark_guard
-        default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping operators.keeper
-        operators.release parsing stubs plugins.overview plugins.page plugins.run_links runs runs.* section_end sensors.base
-        sensors.holding sensors.topic_group session standby templates triggers.base triggers.holding triggers.renewing watchers
+        child_process default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping mark_guard
+        operators.keeper operators.release parsing plugins.overview plugins.page plugins.pauses plugins.run_links runs runs.*
+        section_end sensors.base sensors.holding sensors.topic_group session standby stubs templates triggers.base
+        triggers.holding triggers.renewing watchers
     """,
     "coord_tooz": "errors groups names",
 }
