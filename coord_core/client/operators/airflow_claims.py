@@ -4,6 +4,7 @@ A claim is a value below `CLAIMS`.  `coord_airflow.leader_check` writes it, as t
 Stored claims of 0.4.0 have no outcome.
 
 Rule: that list must not grow, because a deployment with 0.9.0 could not read it.  Further facts have values of their own.
+Only the stamp of the run follows the list, as whitespace (`coord_airflow.twins`).
 """
 
 import asyncio

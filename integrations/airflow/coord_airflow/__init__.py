@@ -24,6 +24,7 @@
     parsing             makes sure that protected tasks start in a Python process, when a DAG's file has been read
     stubs               adds the tasks that check a `LeaderSensor` for a task in another language
     intervals           names the interval that a DAG run claims
+    twins               tells the claim of a DAG run from that of a run in another deployment with the same name
     get_provider_info   describes this package to Airflow
     default_args        what the tasks that coord adds inherit
     internals           all that Airflow does not document, such as running a check before the code of a task

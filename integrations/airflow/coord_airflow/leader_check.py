@@ -14,8 +14,10 @@ import json
 import shlex
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
+
+from coord_airflow.twins import RunStart, is_stamp_of_twin, stamp_of
 
 if TYPE_CHECKING:
     from coord_core import AsyncClient, Client
@@ -26,6 +28,8 @@ CLAIMS = "/airflow/claims/"
 #: Seconds for which the cluster remembers which DAG run has claimed a schedule interval.  Without a limit, the records would pile
 #: up.
 CLAIM_TTL_S = 90 * 86_400.0
+
+_RENAME = "give the copy its own name, in [coord] deployment and in --member of its agent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +55,7 @@ class MustNotRun:
 class LeaderCheck:
     """The inputs that decide whether a DAG run may continue.
 
-    It has plain values only, because triggers store it.  A stored trigger may have only the fields without a default.
+    Triggers store its `plain` form.  A stored trigger may have only the fields without a default.
     """
 
     election: str
@@ -72,16 +76,23 @@ class LeaderCheck:
     #: The Unix time at which a person or a DAG has asked for an unscheduled run.
     requested_at: float | None = None
     is_backfill: bool = False
+    #: Only the sensor has this.  A trigger takes a twin's claim for its own, and the sensor refuses it after the trigger's event.
+    start: RunStart = field(default_factory=RunStart)
+
+    def plain(self) -> dict[str, Any]:
+        return {name: value for name, value in asdict(self).items() if name != "start"}
 
     async def evaluate(self, client: AsyncClient, report: Callable[[str], None]) -> Candidate | MustNotRun | None:
         """Return the leader if this run may continue, `MustNotRun` if it must not, or None to check again later.
 
-        `report` gets the reason for waiting.  Nothing changes in the cluster, except that the client becomes a candidate if
-        `stands` is set.  Raises `Unavailable`.
+        `report` gets the reason for waiting.  It claims nothing.  The client becomes a candidate if `stands` is set, and the
+        refusal of a twin is recorded.  Raises the errors of every write.
         """
         claimed = await client.value(self.claim).get() if self.claim else None
         if claimed is not None and not _is_claim_of(self.claimant, claimed.value):
             return await self._follow_claim(client, claimed.value, report)
+        if claimed is not None and await self.start.stamp_for(client, self._claim_name, claimed.value) is None:
+            return self._twin_error()
         leader, is_ours = await (self._enter_election(client, report) if self.stands else self._read_leader(client, report))
         if leader is None:
             return None
@@ -100,9 +111,12 @@ class LeaderCheck:
         """Claim the interval.  Return None if this run owns it, also from an earlier try.  Raises the errors of every write."""
         if self.claim is None:
             return None
-        value, running = client.value(self.claim), _with_outcome(self.claimant, "running")
+        value = client.value(self.claim)
         while (claimed := await value.get()) is None or _is_claim_of(self.claimant, claimed.value):
-            version = 0 if claimed is None else claimed.version
+            stamp = self.start.stamp if claimed is None else await self.start.stamp_for(client, self._claim_name, claimed.value)
+            if stamp is None:
+                return self._twin_error()
+            version, running = 0 if claimed is None else claimed.version, _with_outcome(self.claimant, "running") + stamp
             # A run that a user has cleared has no outcome any more.
             if (claimed is not None and claimed.value == running) or await value.compare_and_set(version, running, ttl_s):
                 return None
@@ -110,7 +124,9 @@ class LeaderCheck:
 
     async def owns_claim(self, client: AsyncClient) -> bool:
         claimed = await client.value(self.claim).get() if self.claim else None
-        return claimed is not None and _is_claim_of(self.claimant, claimed.value)
+        if claimed is None or not _is_claim_of(self.claimant, claimed.value):
+            return False
+        return await self.start.stamp_for(client, self._claim_name, claimed.value) is not None
 
     async def check_start(self, client: AsyncClient, leader: Candidate, due: float | None, ttl_s: float) -> MustNotRun | None:
         """Refuse an interval that was `due` (Unix time) before the oldest claims, unless this deployment has led first."""
@@ -196,6 +212,9 @@ class LeaderCheck:
         elif leading_name == await _read_session_name(client, client.session.session_id or 0):
             report(f"an earlier try of this task still leads {self.election}; waiting until its work has stopped")
             return None, False
+        elif leader.owner.label == await _read_own_label(client):
+            report(f"this run has led {self.election} before it was cleared, or another deployment has the same name; waiting")
+            return None, False
         return leader, False
 
     async def _check_later_intervals(self, client: AsyncClient, *, leads: bool) -> MustNotRun | None:
@@ -276,6 +295,14 @@ class LeaderCheck:
         why = f"{self.member} has taken over, and the other deployment may still finish this run: {advice}"
         return MustNotRun(f"{why}.  {taken.why}", is_claimed=True, fails=True)
 
+    def _twin_error(self) -> MustNotRun:
+        why = f"another run with this id has claimed this interval ({self.claim}), also under the name {self.member}"
+        restored = "If instead this run was deleted, or Airflow's database was restored, an earlier run here has the claim"
+        free = f"use `coord airflow-claims free {shlex.quote(self._claim_name)}`, and clear this run"
+        advice = f"If that run has done the work, mark this run as a success.  To do the work here, {free}"
+        why = f"{why}.  If two deployments have that name, {_RENAME}.  {restored}.  {advice}"
+        return MustNotRun(why, is_claimed=True, fails=True, is_left_to_other_deployment=False)
+
     def _interval_taken_error(self, value: bytes) -> MustNotRun:
         from coord_core.client.operators.airflow_claims import claim_of
 
@@ -289,6 +316,8 @@ class LeaderCheck:
             "failed": f", which has failed.  Clear that run, and {follow} after its success.  Or {free}",
         }.get(outcome, f".  To repeat it, {free}")
         why = f"another DAG run has claimed this interval: {self.claim} belongs to {owner}{advice}"
+        if claim.deployment == self.member:  # The runs of twins have different ids if a schedule takes its times from the clock.
+            why += f".  If this deployment never had that run, another one has the same name: {_RENAME}"
         return MustNotRun(
             why,
             is_claimed=True,
@@ -310,9 +339,10 @@ def record_outcome(client: Client, hint: Mapping[str, Any], has_succeeded: bool,
     value, ended = client.value(hint["claim"]), _with_outcome(hint["claimant"], "success" if has_succeeded else "failed")
     while True:
         claimed = value.get()
-        if claimed is None or not _is_claim_of(hint["claimant"], claimed.value):
+        if claimed is None or not _is_claim_of_hint(hint, claimed.value):
             return
-        if claimed.value == ended or value.compare_and_set(claimed.version, ended, hint["ttl"]):
+        stamped = ended + stamp_of(claimed.value)
+        if claimed.value == stamped or value.compare_and_set(claimed.version, stamped, hint["ttl"]):
             break
     if has_succeeded and hint.get("records_end"):
         client.value(ENDED + hint["claim"].removeprefix(CLAIMS)).set(b"%f" % ended_at, hint["ttl"])
@@ -321,7 +351,11 @@ def record_outcome(client: Client, hint: Mapping[str, Any], has_succeeded: bool,
 def has_lost_claim(client: Client, hint: Mapping[str, Any]) -> bool:
     """Return whether a user has freed the claim of a run, and another run has it now."""
     claimed = client.value(hint["claim"]).get()
-    return claimed is not None and not _is_claim_of(hint["claimant"], claimed.value)
+    return claimed is not None and not _is_claim_of_hint(hint, claimed.value)
+
+
+def _is_claim_of_hint(hint: Mapping[str, Any], value: bytes) -> bool:
+    return _is_claim_of(hint["claimant"], value) and not is_stamp_of_twin(hint, value)
 
 
 def _is_claim_of(claimant: str, value: bytes) -> bool:
@@ -344,6 +378,11 @@ async def _read_session_name(client: AsyncClient, session: int) -> str | None:
     if row is None or row.detached is None:
         return None
     return row.detached.name
+
+
+async def _read_own_label(client: AsyncClient) -> str | None:
+    row = await _read_session(client, client.session.session_id or 0)
+    return None if row is None or row.owner is None else row.owner.label
 
 
 async def _read_session(client: AsyncClient, session: int) -> ListedSession | None:

@@ -6,6 +6,8 @@ earlier attempt can't assume any more that it holds them.
 
 Rule: `ti.id` distinguishes attempts with the same number.  It stays the same when a task is deferred or rescheduled, and changes
 when the task is retried or cleared.  The ids of triggers are useless for this, because Airflow reuses them.
+
+Rule: the name of a session depends on `start_id`.  Two deployments with one name have runs with the same ids.
 """
 
 import hashlib
@@ -90,6 +92,16 @@ def label_of(ti: Any) -> str:
     return label.encode()[:_LABEL_BYTES_MAX].decode(errors="ignore")
 
 
+def start_id(context: Any) -> str:
+    """Return eight hex digits that tell the DAG run from its *twin*: the run with its id in another deployment with the same name.
+
+    They stand for the microsecond at which the run has started.  It changes only if Airflow starts the run again, as when a user
+    clears it after its end.  The run's locks were released at that end.  Empty: the task runs without a started run.
+    """
+    started = getattr(context.get("dag_run"), "start_date", None)
+    return "" if started is None else hashed_path(started.timestamp())[-8:]
+
+
 def for_iteration(path: str, ti: Any) -> str:
     """Return a variant of a task's `hashed_path` that differs in each iteration of its loop.
 
@@ -115,11 +127,11 @@ class TaskSession:
         """Return the session of the running task.  Raises `InvalidConfig` if the deployment has no name."""
         ti = context["ti"]
         name = cls.name_of(ti, ti.task_id, -1 if ti.map_index is None else ti.map_index)
-        return cls(name, ti.try_number, str(ti.id), label_of(ti))
+        return cls(_for_start(name, context), ti.try_number, str(ti.id), label_of(ti))
 
     @classmethod
     def name_of(cls, ti: Any, task_id: str, map_index: int, *more: str) -> str:
-        """Return the name of the session of another task in the DAG run of `ti`."""
+        """Return a name for a task in the DAG run of `ti`.  The run's twin has the same one."""
         return hashed_path(deployment_name(), ti.dag_id, ti.run_id, task_id, map_index, *more)
 
     @classmethod
@@ -127,13 +139,18 @@ class TaskSession:
         """Return a session that all tasks and tries of a DAG run share.  One process has it at a time."""
         ti, deployment = context["ti"], deployment_name()
         name = hashed_path(deployment, ti.dag_id, ti.run_id, purpose)
-        return cls(name, 1, "", f"{deployment}: {ti.dag_id} {ti.run_id}")
+        return cls(_for_start(name, context), 1, "", f"{deployment}: {ti.dag_id} {ti.run_id}")
 
     def detached(self) -> coord_core.Detached:
         return coord_core.Detached(self.name, self.attempt, self.instance)
 
     def plain(self) -> dict[str, Any]:
         return asdict(self)
+
+
+def _for_start(path: str, context: Context) -> str:
+    start = start_id(context)
+    return hashed_path(path, start) if start else path
 
 
 def hashed_path(*owner: Any) -> str:

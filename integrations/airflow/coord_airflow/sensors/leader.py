@@ -18,7 +18,7 @@ import json
 import math
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -44,6 +44,7 @@ from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, label_of, one_of
 from coord_airflow.standby import STARTED, event_marker_paths, marker_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
+from coord_airflow.twins import RunStart
 from coord_airflow.watchers import follow_election, has_event_of_elected_watcher
 from coord_core.errors import CoordError, InvalidRequest, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escaped
@@ -310,7 +311,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         if session is None:
             outlasts = self.on_unavailable == "wait"
             patient = time.time() < self._standby_deadline()
-            question = asdict(replace(check, patient=patient))
+            question = replace(check, patient=patient).plain()
             deadline = min(deadline, self._standby_deadline()) if patient else deadline
             return LeaderTrigger(coord_conn_id=self.coord_conn_id, question=question, outlasts=outlasts, deadline=deadline)
         return CandidateTrigger(
@@ -338,6 +339,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             scheduled_at=self._scheduled_at,
             requested_at=self._requested_at,
             is_backfill=self._requested_at is not None and self._dag_run.run_type == "backfill",
+            start=RunStart.of(context, self.claim_ttl),
         )
 
     def _create_mark(self, context: Context, check: LeaderCheck) -> Mark | None:
@@ -420,7 +422,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         if check.claim is not None:
             hint = {"claim": check.claim, "claimant": check.claimant, "ttl": self.claim_ttl, "label": label_of(context["ti"])}
             hint["records_end"] = self._requested_at is not None and has_repeatable_id(self._dag_run)
-            context["ti"].xcom_push(f"{CLAIM}_{self.task_id}", {**hint, "coord_conn_id": self.coord_conn_id})
+            context["ti"].xcom_push(f"{CLAIM}_{self.task_id}", {**hint, **check.start.hint(), "coord_conn_id": self.coord_conn_id})
 
     def _must_not_run_error(self, answer: MustNotRun) -> BaseException:
         # Fail without retries, unless `soft_fail` is set: it would turn `AirflowFailException` into a skip.
