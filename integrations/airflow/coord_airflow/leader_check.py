@@ -28,6 +28,8 @@ CLAIMS = "/airflow/claims/"
 #: Seconds for which the cluster remembers which DAG run has claimed a schedule interval.  Without a limit, the records would pile
 #: up.
 CLAIM_TTL_S = 90 * 86_400.0
+#: The greatest default of `min_remaining`.  It also applies if the access token may not read the TTL of the agent's session.
+_MIN_REMAINING_S = 30.0
 
 _RENAME = "give the copy its own name, in [coord] deployment and in --member of its agent"
 
@@ -65,8 +67,9 @@ class LeaderCheck:
     stands: bool
     #: Whether to keep waiting while another candidate leads.
     patient: bool
-    #: Minimum seconds that must remain of the leader's lease, if the leader is a deployment's election agent.
-    min_remaining: float
+    #: Minimum seconds that must remain of the leader's lease, if the leader is a deployment's election agent.  None: half of
+    #: the agent's TTL, and at most `_MIN_REMAINING_S`.
+    min_remaining: float | None
     #: Path of the value that records which DAG run owns the schedule interval.  None: intervals are not claimed.
     claim: str | None
     #: The deployment, the DAG and this run, as a JSON list.  Stored claims of 0.4.0 have only this, without an outcome.
@@ -181,19 +184,26 @@ class LeaderCheck:
         if not await client.election(self.election).is_leader(leader.epoch):
             report(f"{leader.owner.label} stops leading {self.election}; waiting for the next deployment")
             return None, False
-        left_ms = await client.session_lease_left_ms(leader.session) or 0
-        if left_ms < self.min_remaining * 1000:
-            ttl_s = await read_session_ttl_s(client, leader.session)
-            if ttl_s is not None and self.min_remaining >= ttl_s * 2 / 3:
-                report(
-                    f"{leader.owner.label} leads {self.election}, but this sensor may wait forever: its min_remaining ("
-                    f"{self.min_remaining:g} s) must be less than two thirds of the --ttl of that deployment's agent ({ttl_s:g} s)"
-                )
-                return None, False
-            soon = f"its lease ends within min_remaining ({self.min_remaining:g} s), so its agent may be dead"
-            report(f"{leader.owner.label} leads {self.election}, but {soon}; waiting")
+        if doubt := await self._check_lease(client, leader.session):
+            report(f"{leader.owner.label} leads {self.election}, but {doubt}")
             return None, False
         return leader, leader.owner.label == self.member
+
+    async def _check_lease(self, client: AsyncClient, session: int) -> str:
+        """Return why the lease of the leading agent is too short, or "".  A healthy agent renews it after each third of its TTL."""
+        left_s = (await client.session_lease_left_ms(session) or 0) / 1000
+        least_s = _MIN_REMAINING_S if self.min_remaining is None else self.min_remaining
+        if left_s < least_s and (ttl_s := await read_session_ttl_s(client, session)) is not None:
+            if self.min_remaining is None:
+                least_s = min(least_s, ttl_s / 2)
+            elif least_s >= ttl_s * 2 / 3:
+                return (
+                    f"this sensor may wait forever: its min_remaining ({least_s:g} s) must be less than two thirds of the --ttl of"
+                    f" that deployment's agent ({ttl_s:g} s)"
+                )
+        if left_s < least_s:
+            return f"its lease ends within min_remaining ({least_s:g} s), so its agent may be dead; waiting"
+        return ""
 
     async def _enter_election(self, client: AsyncClient, report: Callable[[str], None]) -> tuple[Candidate | None, bool]:
         """Make the client's session a candidate, if it is not one.  Return the leader, and whether it is this session."""
