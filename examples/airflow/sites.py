@@ -102,7 +102,7 @@ class Sites(Stage):
         port = self._reserve_port()
         site = Site(name, home, port, self._environment(name, home, port))
         self._sites.append(site)
-        agent = ["airflow-agent", "--election", ELECTION, "--member", name, "--ttl", f"{TTL_S}s", "--min-remaining", "5s"]
+        agent = ["airflow-agent", "--election", ELECTION, "--member", name, "--ttl", f"{TTL_S}s"]
         for what, command in {
             "agent": ["coord_core.cli.main", "--url", self.url, *agent],
             "api": ["airflow", "api-server"],

@@ -51,8 +51,6 @@ _RETRY_DELAY_S = 1.0
 _CANDIDATES_MAX = 1000
 #: How often the agent checks whether an operator has broken the lock of its name.
 _NAME_CHECK_INTERVAL_S = 0.5
-#: The default `min_remaining` of a `LeaderSensor`, in seconds.
-_MIN_REMAINING_S = 30.0
 
 
 @click.command(
@@ -83,8 +81,7 @@ Examples:
 @click.option(
     "--min-remaining",
     type=DURATION,
-    help="The greatest min_remaining of your LeaderSensors.  The agent does not start with a --ttl that is too short for it."
-    "  [default: 30s, and only a warning]",
+    help="The greatest min_remaining that you give a LeaderSensor.  The agent refuses a --ttl that is too short for it.",
 )
 @click.option(
     "--health-url",
@@ -132,12 +129,12 @@ def airflow_agent(
     if len(member.encode()) > LABEL_BYTES_MAX:  # the cluster would truncate it, so two names could become equal
         raise click.BadParameter(f"the name is longer than {LABEL_BYTES_MAX} bytes", param_hint="--member")
     log_as_supervisor()
-    _check_ttl(settings, ttl, min_remaining)
-    health = _make_health_check(settings, health_url, health_interval)
+    _check_ttl(ttl, min_remaining)
+    health = _make_health_check(health_url, health_interval)
     return asyncio.run(_run_agent(Participation(settings, election, group, member, ttl, health), on_elected, on_lost))
 
 
-def _make_health_check(settings: Settings, url: str | None, interval: float) -> SchedulerHealth:
+def _make_health_check(url: str | None, interval: float) -> SchedulerHealth:
     if not interval:
         raise click.BadParameter("it must be greater than 0", param_hint="--health-interval")
     if url is None and (url := url_from(os.environ)) is None:
@@ -151,23 +148,15 @@ def _make_health_check(settings: Settings, url: str | None, interval: float) -> 
     return SchedulerHealth(None if url == "none" else url, interval)
 
 
-def _check_ttl(settings: Settings, ttl: float, min_remaining: float | None) -> None:
-    """Refuse a TTL with which sensors never pass.  Warn if that depends on sensor settings that the agent does not know."""
-    # A healthy lease always has at least this much time left, because it is renewed after each third of the TTL.
-    least_s = ttl * 2 / 3
-    if least_s > (_MIN_REMAINING_S if min_remaining is None else min_remaining):
-        return
-    enough = f"less than two thirds of --ttl ({show_duration(ttl)})"
-    if min_remaining is not None:
+def _check_ttl(ttl: float, min_remaining: float | None) -> None:
+    """Refuse a TTL with which sensors never pass.  Their default `min_remaining` follows the TTL."""
+    # A healthy lease always has two thirds of the TTL left, because it is renewed after each third.
+    if min_remaining is not None and min_remaining >= ttl * 2 / 3:
         raise click.BadParameter(
-            f"{show_duration(min_remaining)} is not {enough}, so LeaderSensors would wait forever; use a greater --ttl, or"
-            " a smaller min_remaining in the sensors and here",
+            f"{show_duration(min_remaining)} is not less than two thirds of --ttl ({show_duration(ttl)}), so LeaderSensors would"
+            " wait forever; use a greater --ttl, or a smaller min_remaining in the sensors and here",
             param_hint="--min-remaining",
         )
-    settings.note(
-        f"coord: a LeaderSensor waits forever unless its min_remaining is {enough}, and the default is"
-        f" {show_duration(_MIN_REMAINING_S)}. Pass --min-remaining to have the agent check your value"
-    )
 
 
 @dataclass(frozen=True, slots=True)

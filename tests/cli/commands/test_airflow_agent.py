@@ -31,7 +31,7 @@ def client(cluster: Dev) -> Iterator[Client]:
 
 
 #: Options with a short TTL, for an agent whose session is to expire.
-SHORT = ("--ttl", "3s", "--min-remaining", "0.1s")
+SHORT = ("--ttl", "3s")
 
 
 def agent(cluster: Dev, election: str, member: str, *more: str, **how: Any) -> AbstractContextManager[subprocess.Popen[str]]:
@@ -171,15 +171,6 @@ def test_ttl_with_which_sensors_would_wait_forever_is_refused(cluster: Dev) -> N
     refused = coord_in_process("--url", cluster.url, *words, "--min-remaining", "20s")
     assert refused.returncode == Exit.USAGE
     assert "20 seconds is not less than two thirds of --ttl (30 seconds), so LeaderSensors would wait forever" in refused.stderr
-
-
-@pytest.mark.more
-def test_agent_warns_if_its_ttl_is_too_short_for_the_default_min_remaining_of_sensors(cluster: Dev, client: Client) -> None:
-    with running(
-        cluster, "airflow-agent", "--election", "/a/short", "--member", "eu", "--health-url", "none", "--ttl", "1s"
-    ) as process:
-        assert process.stderr is not None
-        assert "unless its min_remaining is less than two thirds of --ttl (1 second)" in process.stderr.readline()
 
 
 def test_agent_without_a_name_is_refused(cluster: Dev) -> None:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from airflow.sdk import DAG, task
@@ -353,6 +354,25 @@ async def test_trigger_logs_its_reason_for_waiting_once(
         await asyncio.to_thread(client.election("/leader", label="tests").enter)
         await event
     assert count_log_lines() == 1
+
+
+@pytest.mark.parametrize(
+    ("ttl", "left_s", "passes"), [(40, 21, True), (40, 19, False), (300, 31, True), (300, 29, False), (None, 29, False)]
+)
+def test_default_min_remaining_follows_the_agents_ttl(campaign: Any, monkeypatch: Any, ttl: Any, left_s: int, passes: bool):
+    """None: the access token may not read the TTL."""
+    campaign("tests", ttl or 40)
+    monkeypatch.setattr(coord_core.AsyncClient, "session_lease_left_ms", AsyncMock(return_value=left_s * 1000))
+    if ttl is None:
+        monkeypatch.setattr("coord_airflow.leader_check.read_session_ttl_s", AsyncMock(return_value=None))
+    default = LeaderSensor(task_id="leads", election="/leader").min_remaining
+    check = LeaderCheck("/leader", "tests", False, patient=True, min_remaining=default, claim=None, claimant="")
+
+    async def evaluate() -> Any:
+        async with await CoordHook().aopen() as reader:
+            return await check.evaluate(reader, print)
+
+    assert isinstance(asyncio.run(evaluate()), Candidate) == passes
 
 
 @pytest.mark.more

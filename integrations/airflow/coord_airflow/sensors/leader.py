@@ -80,7 +80,8 @@ class LeaderSensor(HoldLimit, Interruptible):
     `member`: name of the deployment, as configured for its agent.  Default: `[coord] deployment`.
 
     `on_not_leader`: what to do if another one leads: "wait", "skip" the next tasks, or "fail".  If no deployment leads, or the
-    leader's lease ends within `min_remaining` seconds (its agent may be dead), the sensor always waits.
+    leader's lease ends within `min_remaining` seconds (its agent may be dead), the sensor always waits.  The default is half of the
+    agent's `--ttl`, and at most 30 s.
 
     `on_unavailable`: what to do if the cluster does not answer: "wait", or "fail", so that the task's retries ask again.  By
     default, a deployment waits and the other scopes fail.  A run or a task that waits in the triggerer to lead continues to wait.
@@ -116,7 +117,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         member: str | None = None,
         on_not_leader: Literal["wait", "skip", "fail"] = "wait",
         on_unavailable: Literal["fail", "wait"] | None = None,
-        min_remaining: Seconds = 30.0,
+        min_remaining: Seconds | None = None,
         claim: str | bool | None = None,
         claim_ttl: Seconds | None = None,
         unscheduled_timeout: Seconds | None = 30.0,
@@ -138,7 +139,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.member = template("member", member, self)
         self.on_not_leader = one_of("on_not_leader", on_not_leader, "wait", "skip", "fail")
         self.on_unavailable = one_of("on_unavailable", on_unavailable, "fail", "wait")
-        self.min_remaining = duration("min_remaining", min_remaining)
+        self.min_remaining = None if min_remaining is None else duration("min_remaining", min_remaining)
         self.claim = claim if isinstance(claim, bool) else path_template("claim", claim, self, below=CLAIMS)
         self._has_default_claim_ttl = claim_ttl is None
         self.claim_ttl = CLAIM_TTL_S if claim_ttl is None else duration("claim_ttl", claim_ttl)
