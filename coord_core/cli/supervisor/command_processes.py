@@ -36,12 +36,13 @@ _FOLLOW_SHARE_MAX = 0.02
 class CommandProcesses:
     """The processes of one command, as far as this process has found them."""
 
-    def __init__(self, group: int, guard: int, adopter: int | None = None) -> None:
-        """`group`: the command's process group.  `adopter`: the process that gets the command's orphans."""
+    def __init__(self, group: int | None, guard: int, adopter: int | None = None, *, mark: str = "") -> None:
+        """`group`: the command's process group.  `adopter`: the process that gets its orphans.  `mark`: replaces `MARK=guard`."""
         #: None once the group is empty, because another process may then get its number.
         self._group: int | None = group
         self._guard = guard
         self._adopter = adopter
+        self._mark = mark or f"{MARK}={guard}"
         #: The command starts after its guard.  So an older process is neither its orphan, nor has this guard's mark.
         self._since = start_of(guard)
         self._found: dict[int, Process] = {}
@@ -87,7 +88,8 @@ class CommandProcesses:
         try:
             self._search(is_thorough=False)
             for _ in range(_KILL_ROUNDS_MAX):
-                for pid in self._pids(daemons=daemons) - killed:
+                # The oldest first, so that a shell cannot go on with its next command.
+                for pid in sorted(self._pids(daemons=daemons) - killed, key=lambda pid: (self._found[pid].start, pid)):
                     _signal_process(pid, signal.SIGKILL)
                     killed.add(pid)
                 self._search(is_thorough=True)
@@ -130,7 +132,7 @@ class CommandProcesses:
         roots = {pid for pid, process in unknown.items() if self._is_known_member(process)}
         if is_thorough:
             later = [pid for pid, process in unknown.items() if pid not in roots and process.start >= self._since]
-            roots |= with_variable(later, f"{MARK}={self._guard}")
+            roots |= with_variable(later, self._mark)
         found: dict[int, Process] = {}
         while roots:
             found |= {pid: unknown.pop(pid) for pid in roots}

@@ -25,6 +25,7 @@ The guard cannot help against:
 So the systems that the command writes to should check the fencing token.
 """
 
+import abc
 import contextlib
 import enum
 import math
@@ -71,8 +72,9 @@ class _SharedState:
 
     _DEADLINE, _GRACE, _ACT, _ON_WALL, _SESSION = range(5)
 
-    def __init__(self) -> None:
-        self._words = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("d")
+    def __init__(self, file: int = -1) -> None:
+        """`file`: has the memory, for a guard that is not forked."""
+        self._words = memoryview(mmap.mmap(file, mmap.PAGESIZE)).cast("d")
         self.deadline = math.inf
 
     def _get_field(self, at: int) -> float:
@@ -105,7 +107,29 @@ def _to_nanoseconds(seconds: float) -> int:
     return int(seconds * 1e9)
 
 
-class CommandGuard:
+class GuardHandle(abc.ABC):
+    """Sets the deadline of a guard, and tells what it has done."""
+
+    _shared: _SharedState
+
+    @property
+    def act(self) -> Act:
+        return Act(int(self._shared.act))
+
+    def hold_until(self, deadline: float, grace: float) -> None:
+        """Kill the group at `deadline` (seconds of `clock`), and send SIGTERM `grace` seconds before."""
+        earlier = deadline < self._shared.deadline
+        self._shared.grace = grace
+        self._shared.on_wall = on_wall_clock_ns(_to_nanoseconds(deadline)) / 1e9
+        self._shared.deadline = deadline
+        if earlier:
+            self._send_to_guard(_RECHECK_DEADLINE)
+
+    @abc.abstractmethod
+    def _send_to_guard(self, word: bytes) -> None: ...
+
+
+class CommandGuard(GuardHandle):
     """The lease holder's handle on the guard: sets the deadline, and ends the guard after the command."""
 
     def __init__(
@@ -134,19 +158,6 @@ class CommandGuard:
     def mark(self) -> dict[str, str]:
         """Return the variables to add to the command's environment, which mark its processes."""
         return {MARK: str(self.pid)}
-
-    @property
-    def act(self) -> Act:
-        return Act(int(self._shared.act))
-
-    def hold_until(self, deadline: float, grace: float) -> None:
-        """Kill the group at `deadline` (seconds of `clock`), and send SIGTERM `grace` seconds before."""
-        earlier = deadline < self._shared.deadline
-        self._shared.grace = grace
-        self._shared.on_wall = on_wall_clock_ns(_to_nanoseconds(deadline)) / 1e9
-        self._shared.deadline = deadline
-        if earlier:
-            self._send_to_guard(_RECHECK_DEADLINE)
 
     def follow(self, session: SessionView) -> None:
         """Let the guard end this session if this process is killed."""

@@ -1,7 +1,6 @@
-"""Lets `@locked` recognize a process that a task has started, and find the locks of that task's section.
+"""Lets `@locked` find the locks of a task's section in a process that the task has started, which has no task context.
 
-Such a process has no task context, just like a unit test.  `AIRFLOW_CTX_TASK_ID` does not tell them apart: `dag.test()` leaves it
-in the environment, and `inherit_env=False` removes it.
+They are in a file without a name, which the task's guard process keeps open.  So no kill leaves the run's `conf` on the disk.
 
 Rule: the process takes no lock.  It relies on the task's guard, which kills it if the section loses its lock.
 """
@@ -10,19 +9,17 @@ import contextlib
 import json
 import logging
 import os
-import re
-import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import jinja2
-from airflow.sdk import DAG
+from airflow.sdk import DAG, get_current_context
 from jinja2.meta import find_undeclared_variables
 from jinja2.nodes import Name
 
-from coord_airflow.internals import NAMES, is_a
+from coord_airflow.internals import is_a
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -30,10 +27,8 @@ escape_log(__name__)
 
 #: These operators send the function's source text to another interpreter.
 SUBPROCESS_OPERATORS = ("PythonVirtualenvOperator", "ExternalPythonOperator")
-#: Names the file with the section's locks.  The environment itself is too small for them, and too often logged for `params`.
+#: The inode and the path of the file with the section's locks.  The environment is too small for them, and too often logged.
 _FILE_VARIABLE = "COORD_AIRFLOW_SECTION"
-#: The title of a task's process on a worker.
-_TASK_TITLE = re.compile(r"airflow worker -- [0-9a-f]{8}-")
 #: Template variables that differ between a task and the one that took its lock.
 _TASK_VARIABLES = {"task", "task_instance", "task_instance_key_str", "ti"}
 
@@ -41,9 +36,20 @@ _TASK_VARIABLES = {"task", "task_instance", "task_instance_key_str", "ti"}
 # --- in the task's process --------------------------------------------------------------------------------------------------------
 
 
+def current_task_context() -> Any:
+    """Return the context of the task that runs in this process, in any of its threads.  None: there is none."""
+    try:
+        return get_current_context()
+    except RuntimeError:
+        return None
+
+
 @contextlib.contextmanager
-def sharing_locks(context: Any, locks: Iterable[tuple[str, str]], takers: Iterable[Any]) -> Iterator[None]:
-    """Show the section's locks to the task's child processes.  `locks`: as `locks_of_task`.  `takers`: the tasks that took them."""
+def sharing_locks(context: Any, locks: Iterable[tuple[str, str]], takers: Iterable[Any], file: Path | None) -> Iterator[None]:
+    """Show the section's locks to the task's child processes.
+
+    `locks`: as `locks_of_task`.  `takers`: the tasks that took them.  `file`: `Watchdog.note`.
+    """
     task = context["task"]
     templates = [(taker.coord_conn_id, taker.lock) for taker in takers if _has_template_for(task, taker)]
     # `params` and `conf` can have secrets, so they are written only where a name is likely to need them.
@@ -51,18 +57,19 @@ def sharing_locks(context: Any, locks: Iterable[tuple[str, str]], takers: Iterab
     section = {"locks": list(locks), "templates": templates, "variables": _plain_variables(context) if needs_variables else {}}
     with contextlib.ExitStack() as stack:
         try:
-            file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="coord-section-", delete=False, buffering=0))
-            stack.callback(Path(file.name).unlink, missing_ok=True)
-            file.write(json.dumps(section).encode())
+            if file is None:  # This is not Linux.
+                file = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coord-section-")), "locks")
+            file.write_text(json.dumps(section))
+            where = f"{file.stat().st_ino}:{file}"
         except OSError as error:  # Most tasks don't need the file.
             logger.warning("@locked functions will fail in the processes that this task starts: %s", error)
         else:
-            _export(task, {_FILE_VARIABLE: file.name})
+            export(task, {_FILE_VARIABLE: where})
             stack.callback(os.environ.pop, _FILE_VARIABLE, None)
         yield
 
 
-def _export(task: Any, variables: dict[str, str]) -> None:
+def export(task: Any, variables: dict[str, str]) -> None:
     """Set environment variables, also for operators that replace the environment."""
     os.environ.update(variables)
     if is_a(type(task), *SUBPROCESS_OPERATORS):
@@ -102,30 +109,18 @@ def _plain_variables(context: Any) -> dict[str, Any]:
 # --- in the child process ---------------------------------------------------------------------------------------------------------
 
 
-def is_child_of_task() -> bool:
-    """Return whether an Airflow task has started this process, directly or not."""
-    if "PYTHON_OPERATORS_VIRTUAL_ENV_MODE" in os.environ:  # The script of `SUBPROCESS_OPERATORS` sets it.
-        return True
-    if hasattr(sys.modules.get(NAMES["SUPERVISOR_COMMS"]), "SUPERVISOR_COMMS"):
-        return False  # This is Airflow's own process, for example in a callback.
-    # `dag.test()` sets the second variable only while a task runs.
-    if _FILE_VARIABLE in os.environ or "__AIRFLOW_SUPERVISOR_FD" in os.environ:
-        return True
-    return any(_TASK_TITLE.match(title) for title in _ancestor_titles())
-
-
-def _ancestor_titles() -> Iterator[str]:
-    import psutil
-
-    with contextlib.suppress(psutil.Error):
-        process = psutil.Process()
-        while process := process.parent():
-            yield " ".join(process.cmdline())
+def is_in_section() -> bool:
+    """Return whether this process belongs to a task of a section."""
+    return _FILE_VARIABLE in os.environ
 
 
 def require_section_lock(function: str, name: str, arguments: Mapping[str, Any], coord_conn_id: str) -> None:
     """Raise a `RuntimeError` unless the task's section has the lock.  `name`: a template, which can use the `arguments`."""
-    problem = f"{function} is @locked, but cannot take a lock in a process that a task has started, which has no task context"
+    problem = (
+        f"{function} is @locked, but cannot take a lock without a task context.  In a unit test, call it in"
+        " `with coord_airflow.decorators.without_locks():`, or with `held=NoLock()`.  In a callback or a script, use"
+        " CoordHook().lock instead.  In a process that a task has started,"
+    )
     section = _read_section()
     environment = DAG("coord").get_template_env()  # It has Airflow's filters, such as `ds`.
     variables = {**section["variables"], **arguments}
@@ -139,18 +134,19 @@ def require_section_lock(function: str, name: str, arguments: Mapping[str, Any],
         path = environment.from_string(name).render(variables)
     except jinja2.TemplateError as error:
         raise RuntimeError(
-            f"{problem}, and cannot render {name!r} ({error}): put the task into a locked_section with that lock,"
-            " and let the template use only the function's arguments"
+            f"{problem} put the task into a locked_section with that lock, and let the template use only the function's"
+            f" arguments: {name!r} cannot be rendered here ({error})"
         ) from error
     if [coord_conn_id, path.strip("/")] not in section["locks"]:
         raise RuntimeError(
-            f"{problem}: put the task into `with locked_section({path!r}, coord_conn_id={coord_conn_id!r})`."
+            f"{problem} put the task into `with locked_section({path!r}, coord_conn_id={coord_conn_id!r})`."
             f"  If it is there already, pass the environment variable {_FILE_VARIABLE} on to this process"
         )
 
 
 def _read_section() -> Any:
-    try:
-        return json.loads(Path(os.environ[_FILE_VARIABLE]).read_bytes())
-    except KeyError, OSError, ValueError:  # The task has no section, or has ended.
-        return {"locks": [], "templates": [], "variables": {}}
+    inode, _, path = os.environ.get(_FILE_VARIABLE, "").partition(":")
+    with contextlib.suppress(OSError, ValueError):  # The task has no section, or has ended.
+        if Path(path).stat().st_ino == int(inode):  # The path has a pid, which another process can have by now.
+            return json.loads(Path(path).read_bytes())
+    return {"locks": [], "templates": [], "variables": {}}

@@ -3,19 +3,14 @@
 import contextlib
 import functools
 import inspect
-import logging
-import os
 import sys
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Generator, Iterator
-from multiprocessing import parent_process
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from types import MappingProxyType
 from typing import Any, Literal
 
-from airflow.sdk import get_current_context
-
-from coord_airflow.child_process import SUBPROCESS_OPERATORS, is_child_of_task, require_section_lock
+from coord_airflow.child_process import SUBPROCESS_OPERATORS, current_task_context, is_in_section, require_section_lock
 from coord_airflow.holding import render_order
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import is_a
@@ -23,24 +18,42 @@ from coord_airflow.runs.slots import waiting_since, yielding_slot
 from coord_airflow.session import Seconds, duration, label_of, one_of
 from coord_airflow.templates import path_template, template, text
 from coord_core.system.signatures import read_signature
-from coord_core.text import escape_log
-
-logger = logging.getLogger(__name__)
-escape_log(__name__)
 
 #: The parameter in which a function gets its lock.
 _HELD_PARAMETER = "held"
 #: Supported operators, including subclasses other than `SUBPROCESS_OPERATORS`: they do all their work inside the function.
 _SUPPORTED_OPERATORS = ("PythonOperator", "PythonSensor")
 
+#: The function's call, and a context manager for the time in which a generator is suspended.
+type _Call = tuple[Callable[[], Any], Callable[[], contextlib.AbstractContextManager[None]]]
+
+#: One item for each `without_locks` that is open, in any thread.
+_open_tests: list[None] = []
+
 
 class NoLock:
-    """The value of `held` in a function that runs without a task context.  Its fencing token is 0, and `check` always passes."""
+    """The value of `held` in a function that takes no lock, as in a test.  Its fencing token is 0, and `check` always passes."""
 
     token = 0
 
     def check(self) -> None:
         """Do nothing."""
+
+
+@contextlib.contextmanager
+def without_locks() -> Iterator[None]:
+    """For unit tests: let `@locked` functions run without their locks, and without Airflow or a cluster.
+
+        with without_locks():
+            load.function("orders")
+
+    It holds for all threads.  In an Airflow task, as with `dag.test()`, the functions still take their locks.
+    """
+    _open_tests.append(None)
+    try:
+        yield
+    finally:
+        _open_tests.pop()
 
 
 def locked[T](
@@ -68,11 +81,11 @@ def locked[T](
     `on_busy`: "wait" for the lock, or "skip" this task and the next ones if another task has it.
     `order`: sorts the waiting tasks that have one.  With "{{ logical_date }}", the oldest run gets the lock first.
 
-    The function raises `TimedOut` if the lock was not free in time, and `LockLost` if it was lost while the function ran.
+    The function raises `TimedOut` if the lock was not free in time.  If the lock is lost, coord stops the function and the
+    processes that it has started, and raises `LockLost`.
 
-    Outside of an Airflow task, such as in a unit test, the function runs without the lock, and `held` is a `NoLock`, or what the
-    caller gives.  In a process that a task has started, as with `@task.virtualenv`, it runs in that way only if the task's section
-    has the lock.  Otherwise it raises a `RuntimeError`.
+    In a process that a task has started, as with `@task.virtualenv`, the function runs only if the task's section has the lock, and
+    `held` is a `NoLock`.  Outside of a task it raises a `RuntimeError`, unless a test uses `without_locks`, or passes `held`.
     """
 
     one_of("on_busy", on_busy, "wait", "skip")
@@ -88,9 +101,10 @@ def locked[T](
         given = signature.replace(parameters=[each for each in signature.parameters.values() if each.name != _HELD_PARAMETER])
 
         @contextlib.contextmanager
-        def holding(*args: Any, **kwargs: Any) -> Iterator[Callable[[], Any]]:
+        def holding(*args: Any, **kwargs: Any) -> Iterator[_Call]:
             """Hold the lock, and yield a call of the function with these arguments."""
-            context = _current_task_context()
+            context = current_task_context()
+            is_test = bool(_open_tests) or _HELD_PARAMETER in kwargs
             stand_in = kwargs.pop(_HELD_PARAMETER, NoLock()) if context is None else None
             arguments = given.bind(*args, **kwargs)
             arguments.apply_defaults()
@@ -101,11 +115,9 @@ def locked[T](
                 return functools.partial(function, *bound.args, **bound.kwargs)
 
             if context is None:
-                if _is_started_by_task():
+                if is_in_section() or not is_test:
                     require_section_lock(function.__qualname__, str(name), arguments.arguments, coord_conn_id)
-                else:
-                    logger.warning("%s runs without the lock %s: no Airflow task has called it", function.__qualname__, name)
-                yield call(stand_in)
+                yield call(stand_in), contextlib.nullcontext
                 return
             task: Any = context["task"]
             names = {**context, **arguments.arguments}
@@ -113,14 +125,15 @@ def locked[T](
             options: Any = {"timeout": timeout, "label": label_of(context["ti"]), "on_busy": on_busy}
             options["order"] = render_order(task, order, names)
             hook = CoordHook(coord_conn_id)
+            is_whole_task = getattr(task, "python_callable", None) is wrapper
             # Airflow runs a rescheduled task again from its start.  So the function may give up its worker slot while it waits for
             # the lock only if the function is the whole task.
-            if getattr(task, "python_callable", None) is wrapper and not getattr(task, "reschedule", False):
+            if is_whole_task and not getattr(task, "reschedule", False):
                 hook._while_waiting = functools.partial(yielding_slot, context)
                 if timeout is not None and context.get("task_reschedule_count"):
                     options["timeout"] = max(0.0, waiting_since(context) + duration("timeout", timeout) - time.time())
-            with hook.lock(path, ttl, **options) as held:
-                yield call(held)
+            with hook._lock(path, ttl, is_whole_task=is_whole_task, **options) as (held, paused):
+                yield call(held), paused
 
         wrapper = _wrap_function(function, holding)
         wrapper.__signature__ = _OperatorCheckingSignature(  # type: ignore[attr-defined]
@@ -131,21 +144,6 @@ def locked[T](
     return decorate
 
 
-def _current_task_context() -> Any:
-    """Return the context of the task that runs in this process, or None if there is none."""
-    try:
-        return get_current_context()
-    except RuntimeError:
-        return None
-
-
-def _is_started_by_task() -> bool:
-    # For `multiprocessing`, this also works where a task's process has no title, as on macOS.
-    if parent_process() is not None and "AIRFLOW_CTX_TASK_ID" in os.environ:
-        return True
-    return is_child_of_task()
-
-
 def _wrap_function(function: Callable[..., Any], holding: Callable[..., Any]) -> Callable[..., Any]:
     """Return a wrapper of the same kind as the function, because Airflow awaits coroutines and iterates over generators."""
     if inspect.iscoroutinefunction(function):
@@ -153,7 +151,7 @@ def _wrap_function(function: Callable[..., Any], holding: Callable[..., Any]) ->
         @functools.wraps(function)
         async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
             # Waiting for the lock may block the event loop: it runs nothing but this task.
-            with holding(*args, **kwargs) as call:
+            with holding(*args, **kwargs) as (call, _):
                 return await call()
 
         return async_wrapper
@@ -162,14 +160,49 @@ def _wrap_function(function: Callable[..., Any], holding: Callable[..., Any]) ->
 
         @functools.wraps(function)
         def generator_wrapper(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-            with holding(*args, **kwargs) as call:
-                return (yield from call())
+            # This is `yield from`, except that a loss does not interrupt the caller.
+            with holding(*args, **kwargs) as (call, paused), contextlib.closing(call()) as steps:
+                resume, value = steps.send, None
+                while True:
+                    try:
+                        item = resume(value)
+                    except StopIteration as end:
+                        return end.value
+                    with paused():
+                        try:
+                            resume, value = steps.send, (yield item)
+                        except GeneratorExit:
+                            raise
+                        except BaseException as error:  # noqa: BLE001 -- the generator gets it
+                            resume, value = steps.throw, error
 
         return generator_wrapper
 
+    if inspect.isasyncgenfunction(function):
+
+        @functools.wraps(function)
+        async def async_generator_wrapper(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
+            with holding(*args, **kwargs) as (call, paused):
+                async with contextlib.aclosing(call()) as steps:
+                    resume, value = steps.asend, None
+                    while True:
+                        try:
+                            item = await resume(value)
+                        except StopAsyncIteration:
+                            return
+                        with paused():
+                            try:
+                                resume, value = steps.asend, (yield item)
+                            except GeneratorExit:
+                                raise
+                            except BaseException as error:  # noqa: BLE001 -- the generator gets it
+                                resume, value = steps.athrow, error
+
+        return async_generator_wrapper
+
     @functools.wraps(function)
     def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
-        with holding(*args, **kwargs) as call:
+        with holding(*args, **kwargs) as (call, _):
             return call()
 
     return sync_wrapper

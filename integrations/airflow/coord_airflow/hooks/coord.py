@@ -21,7 +21,7 @@ import coord_core
 from coord_airflow.holding import held_by_another, locks_of_task
 from coord_airflow.hooks.connection import parse_connection, url_of
 from coord_airflow.session import Seconds, duration, label_of, one_of
-from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, RetryableError, TimedOut
+from coord_core.errors import CoordError, InvalidRequest, NotFound, OutcomeUnknown, RetryableError, TimedOut
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
@@ -149,10 +149,27 @@ class CoordHook(BaseHook):
         earlier try of this task, and the task waits for it.  It never skips because the cluster does not answer: then it waits.
         `order`: a number, a date or a time.  Of the waiting tasks that have one, the smallest gets the lock first.
 
-        Raises `TimedOut` if the lock was not free in time, and `LockLost` at the end of the block if the lock was lost during
-        the block: then another task may have run at the same time.  After a loss, `publish` and the writes of `get_conn()` raise
-        `LockLost` inside the block.
+        Raises `TimedOut` if the lock was not free in time.  If the lock is lost, coord calls the task's `on_kill`, stops the block
+        and the processes that it has started, and raises `LockLost`.  These processes also end if the task is killed.
         """
+        with self._lock(name, ttl, timeout=timeout, label=label, on_busy=on_busy, order=order) as (grant, _):
+            yield grant
+
+    @contextlib.contextmanager
+    def _lock(
+        self,
+        name: str,
+        ttl: Seconds | None,
+        *,
+        timeout: Seconds | None,
+        label: str,
+        on_busy: str,
+        order: Order | None,
+        is_whole_task: bool = False,
+    ) -> Iterator[tuple[Grant, Callable[[], contextlib.AbstractContextManager[None]]]]:
+        """`lock`.  It also yields a context manager for the time in which the block is suspended, as in a generator."""
+        from coord_airflow.runs.stopper import guarding_block
+
         if (self.coord_conn_id, str(name).strip("/")) in locks_of_task:
             raise InvalidRequest(f"this task would wait for ever for {name}: its section has that lock already", field="name")
         with self._open_for_task(ttl, label or _current_task_label()) as client:
@@ -165,8 +182,8 @@ class CoordHook(BaseHook):
             if grant is None:
                 raise TimedOut(f"the lock {name} was not free within {timeout} s")
             self.log.info("took %s, with token %d", escaped(name), grant.token)
-            with grant:
-                yield grant
+            with grant, guarding_block(client, grant, is_whole_task=is_whole_task) as body:
+                yield grant, body.paused
             self.log.info("released %s", escaped(name))
 
     def _acquire_and_log_wait(self, lock: DistributedLock, timeout: Seconds | None) -> Grant | None:
@@ -256,11 +273,28 @@ class CoordHook(BaseHook):
             [message] = CoordHook().read("/loaded", offset)
             print(message.payload)
 
-        Messages that the topic's retention has deleted are missing from the list.  Raises `Unavailable`.
+        Raises `NotFound` if one of the messages was deleted, as by the topic's retention, or is not published yet.  To get those
+        that exist, use `get_conn().topic(topic).read(start)`.  Raises `Unavailable`.
         """
         end = start + 1 if end is None else end
-        messages = self.get_conn().topic(topic).read(start, max(0, end - start))
-        return [message for message in messages if message.offset < end]
+        if end <= start:
+            return []
+        try:
+            found = self.get_conn().topic(topic).read(start, end - start)
+        except InvalidRequest as error:
+            if error.details.get("field") != "from_" or start < 0:
+                raise
+            raise NotFound(error.message) from error
+        messages = [message for message in found if message.offset < end]
+        if len(messages) < end - start:
+            offsets = {message.offset for message in messages}
+            missing = next(offset for offset in range(start, end) if offset not in offsets)
+            if found and found[0].offset > missing:
+                why = f"was deleted, and the topic now starts at {found[0].offset}: let the topic keep its messages longer"
+            else:
+                why = "was deleted, or is not published yet"
+            raise NotFound(f"message {missing} of {topic} {why}.  To read the others, use get_conn().topic({topic!r}).read({start})")
+        return messages
 
     def test_connection(self) -> tuple[bool, str]:
         """Connect, and take a lock that no task uses.  Returns whether that worked, and the names of the nodes or the error."""

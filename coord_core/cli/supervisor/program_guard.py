@@ -1,0 +1,200 @@
+"""The guard (`guard`) for the processes that a piece of Python code starts, such as an Airflow task.
+
+It kills them if the code's process, the *owner*, ends without shutting the guard down.  It differs from that of a command:
+
+- It is a new interpreter.  The owner has threads, and a fork would keep a copy of the owner's memory.
+- It is no child of the owner.  So the owner can wait for all of its children, and a kill of the owner's tree spares the guard.
+- The processes have no group of their own.  They are the owner's new children, and those that have inherited a mark from it.
+"""
+
+import contextlib
+import json
+import mmap
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+from pathlib import Path
+from typing import IO, NamedTuple, override
+
+from coord_core.cli.processes import ENDING
+from coord_core.cli.supervisor.command_processes import CommandProcesses, name_this_process_as_guard
+from coord_core.cli.supervisor.guard import _EXIT_MESSAGE, END_SECONDS_MAX, GuardHandle, _enforce_deadline, _has_ended, _SharedState
+from coord_core.cli.supervisor.process_table import Process
+from coord_core.system.clocks import clock
+
+#: Each guard of an owner has one variable, with a number.  A node takes an unknown variable `COORD_...` for a mistyped setting.
+_MARK_PREFIX = "_COORD_GUARD_"
+#: The guard gets only the variables that an interpreter may need.  The others can have secrets.
+_INHERITED_PREFIXES = ("PYTHONHOME", "LD_", "DYLD_")
+
+_choosing_mark = threading.Lock()
+#: The owner's ends of the connections to its guards.  A guard learns of the owner's end when its connection is closed.
+_connections: set[socket.socket] = set()
+
+
+class Scope(NamedTuple):
+    """Which new processes of the owner belong to the code.  Only Linux tells threads apart, by their native ids."""
+
+    #: Only the children of this thread.  None: those of all threads.
+    thread: int | None = None
+    #: Not the children of these threads.
+    other_threads: tuple[int, ...] = ()
+    #: Also the new members of this process group.
+    group: int | None = None
+
+
+class StartedProcesses(CommandProcesses):
+    """The processes that the owner has started after the guard, and their descendants."""
+
+    def __init__(self, owner: int, guard: int, variable: str, scope: Scope) -> None:
+        super().__init__(None, guard, owner, mark=f"{variable}={guard}")
+        self._scope = scope
+        #: The processes that other threads have started.  They have the mark, too.
+        self._spared: set[int] = set()
+
+    @override
+    def _is_known_member(self, process: Process) -> bool:
+        return super()._is_known_member(process) or (process.group == self._scope.group and process.start >= self._since)
+
+    @override
+    def _search(self, *, is_thorough: bool) -> None:
+        super()._search(is_thorough=is_thorough)
+        if not self._found:
+            return
+        spared = new = (self._spared | self._children_of_other_threads()) & self._found.keys()
+        while new := {pid for pid, process in self._found.items() if process.parent in new} - spared:
+            spared = spared | new
+        self._spared = spared
+
+    @override
+    def _select(self, *, daemons: bool) -> list[Process]:
+        return [process for process in super()._select(daemons=daemons) if process.pid not in self._spared]
+
+    def _children_of_other_threads(self) -> set[int]:
+        children: set[int] = set()
+        with contextlib.suppress(OSError):  # the owner has ended, or this is not Linux
+            for thread in map(int, os.listdir(f"/proc/{self._adopter}/task")):
+                if thread in self._scope.other_threads or self._scope.thread not in (None, thread):
+                    with contextlib.suppress(OSError):  # the thread has ended
+                        children.update(map(int, Path(f"/proc/{self._adopter}/task/{thread}/children").read_text().split()))
+        return children
+
+
+class ProgramGuard(GuardHandle):
+    """The owner's handle on the guard.  Until `shut_down`, the owner's environment has the mark.  Any thread may make one."""
+
+    def __init__(self, scope: Scope) -> None:
+        """Return when the guard runs.  Raises `OSError` if it cannot start."""
+        import tempfile
+
+        self._owner = os.getpid()
+        self._connection, theirs = socket.socketpair()
+        _connections.add(self._connection)
+        with _choosing_mark:
+            self._variable = next(name for n in range(sys.maxsize) if not os.environ.get(name := f"{_MARK_PREFIX}{n}"))
+            os.environ[self._variable] = "starting"
+        try:
+            with theirs, tempfile.TemporaryFile(buffering=0) as memory:
+                memory.write(bytes(mmap.PAGESIZE))
+                self._shared = _SharedState(memory.fileno())
+                with tempfile.TemporaryFile(buffering=0) as note:
+                    self.pid = _start(theirs, [self._owner, self._variable, scope], memory, note)
+                    self._note = note.fileno()
+        except BaseException:
+            self._disconnect()
+            raise
+        os.environ.update(self.mark)
+        self.processes = StartedProcesses(self._owner, self.pid, self._variable, scope)
+
+    @property
+    def mark(self) -> dict[str, str]:
+        """The variables that mark the processes.  Add them to an environment that replaces the owner's."""
+        return {self._variable: str(self.pid)}
+
+    @property
+    def note(self) -> Path | None:
+        """An empty file for the processes of the same user, which only the guard keeps.  No kill leaves it behind.  Linux only."""
+        path = Path(f"/proc/{self.pid}/fd/{self._note}")
+        return path if os.path.exists(path) else None
+
+    def kill(self) -> None:
+        """Kill the processes, wait for their end, and end the guard.  Leave their exit statuses to the owner's code."""
+        self.hold_until(clock(), 0)  # the guard may know of processes that this process cannot find
+        self.processes.kill(daemons=True)
+        if self._connection in _connections:
+            poll = select.poll()
+            poll.register(self._connection, select.POLLIN)
+            poll.poll(1000 * END_SECONDS_MAX)
+        _has_ended(self.processes)
+        self.shut_down()
+
+    def shut_down(self) -> None:
+        """End the guard, and let the processes continue.  A further call does nothing, nor does one in a forked child."""
+        if self._connection in _connections:
+            self._send_to_guard(_EXIT_MESSAGE)
+            self._disconnect()
+
+    @override
+    def _send_to_guard(self, word: bytes) -> None:
+        with contextlib.suppress(OSError):  # the guard has ended, or was shut down
+            self._connection.send(word)
+
+    def _disconnect(self) -> None:
+        _connections.discard(self._connection)
+        self._connection.close()
+        os.environ[self._variable] = ""  # A thread that copies the environment would fail if a variable disappeared meanwhile.
+
+
+def _start(connection: socket.socket, arguments: list[object], memory: IO[bytes], note: IO[bytes]) -> int:
+    """Start a guard, and return its pid."""
+    import subprocess
+
+    from coord_core.system.interpreter import module_environment
+
+    environment = {name: value for name, value in os.environ.items() if name.startswith(_INHERITED_PREFIXES)}
+    environment["PYTHONPATH"] = os.pathsep.join([module_environment()["PYTHONPATH"], str(Path(__file__).parents[3])])
+    # The path of a virtual environment often has the application's name, by which `pkill -f` would find the guard.
+    command = [os.path.realpath(sys.executable), "-S", "-P", "-m", __name__, json.dumps([memory.fileno(), *arguments])]
+    files = (memory.fileno(), note.fileno())
+    started = subprocess.run(
+        command, stdin=connection, capture_output=True, pass_fds=files, env=environment, cwd="/", start_new_session=True, check=False
+    )
+    if not started.stdout.strip().isdigit():
+        why = started.stderr.decode(errors="replace").strip()[-500:] or f"exit code {started.returncode}"
+        raise OSError(f"cannot start the process that ends this code's commands if it is killed: {why}")
+    return int(started.stdout)
+
+
+def _forget_guards() -> None:
+    """In a forked child, which must not keep its parent's guards waiting."""
+    global _choosing_mark
+    _choosing_mark = threading.Lock()
+    while _connections:
+        _connections.pop().close()
+
+
+os.register_at_fork(after_in_child=_forget_guards)
+
+
+def _main() -> None:
+    memory, owner, variable, scope = json.loads(sys.argv[1])
+    name_this_process_as_guard()
+    for signum in ENDING:
+        signal.signal(signum, signal.SIG_IGN)
+    if os.fork():
+        os._exit(0)
+    shared = _SharedState(memory)
+    processes = StartedProcesses(owner, os.getpid(), variable, Scope(*scope))
+    print(os.getpid(), flush=True)
+    null = os.open(os.devnull, os.O_WRONLY)
+    for stream in (1, 2):
+        os.dup2(null, stream)
+    _enforce_deadline(shared, processes, 0)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    _main()
