@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from airflow.providers.standard.operators.bash import BashOperator
 from airflow.sdk import DAG, task, task_group
-from coord_airflow.decorators import locked
+from coord_airflow.decorators import locked, without_locks
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.sections import locked_section
 
@@ -85,16 +85,16 @@ def test_function_runs_only_for_the_lock_of_the_section(kind: str, program: Path
 
 
 @pytest.mark.slow
-def test_unit_tests_and_their_subprocesses_work_after_dag_test(program: Path, client: coord_core.Client, run: Any):
-    """A callback is outside of its task, too."""
+def test_unit_test_works_after_dag_test_and_a_callback_or_script_does_not(program: Path, client: coord_core.Client, run: Any):
     calls = []
-    write = locked("/returns")(lambda _context: calls.append(True))
+    write = locked("/returns")(lambda caller: calls.append(caller))
     with DAG("earlier", schedule=None) as dag, locked_section("/orders"):
         task(lambda: None, task_id="load", on_success_callback=write)()
     assert run(dag).state == "success"
-    write(None)
-    subprocess.check_call([sys.executable, program])
-    assert (calls, written(program)) == ([True, True], ["orders", "returns"])
+    with without_locks():
+        write("the test")
+    assert subprocess.call([sys.executable, program]) == 1
+    assert (calls, written(program)) == (["the test"], [])
 
 
 def runs_in_child(name: str, table: Any = "orders", **options: Any) -> bool:
@@ -114,8 +114,7 @@ def runs_in_child(name: str, table: Any = "orders", **options: Any) -> bool:
 
     outcomes = set()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coord_airflow.decorators.get_current_context", no_context)
-        patch.setenv("PYTHON_OPERATORS_VIRTUAL_ENV_MODE", "1")
+        patch.setattr("coord_airflow.child_process.get_current_context", no_context)
         for function, finish in ((plain, lambda result: result), (generator, next), (coroutine, asyncio.run)):
             try:
                 outcomes.add(finish(locked(name, **options)(function)(table)) == table)
@@ -167,7 +166,7 @@ def test_only_the_same_path_and_connection_count(client: coord_core.Client, run:
 def test_ordinary_task_in_a_section_with_a_fixed_path_writes_no_params(client: coord_core.Client, run: Any):
     texts = []
     with DAG("fixed", schedule=None, params={"password": "swordfish"}) as dag, locked_section("/orders"):
-        task(lambda: texts.append(Path(os.environ["COORD_AIRFLOW_SECTION"]).read_text()), task_id="load")()
+        task(lambda: texts.append(Path(os.environ["COORD_AIRFLOW_SECTION"].partition(":")[2]).read_text()), task_id="load")()
     run(dag)
     [text] = texts
     assert ("orders" in text, "swordfish" in text) == (True, False)
@@ -219,7 +218,7 @@ with DAG("inside", schedule=None), locked_section("/warehouse/orders", quarantin
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_processes_with_their_own_environment_are_checked_on_a_worker(program: Path, tmp_path: Path, client: coord_core.Client):
-    """Only there does the task's process have the title by which a command is recognized."""
+    """There, Airflow hides the memory and the files of the task's process from its children."""
     (tmp_path / "dags").mkdir()
     (tmp_path / "dags" / "children.py").write_text(DAG_FILE)
     with Stack(tmp_path) as stack:

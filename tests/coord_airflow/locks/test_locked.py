@@ -2,13 +2,14 @@
 
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Annotated, Any
 
 import pytest
 from airflow.sdk import DAG, Param, task
-from coord_airflow.decorators import locked
+from coord_airflow.decorators import locked, without_locks
 
 import coord_core
 from tests.coord_airflow.conftest import serialize
@@ -237,18 +238,33 @@ def test_function_can_be_tested_without_airflow_and_without_a_cluster():
         held.check()
         return table, held.token, mode
 
-    assert load.function("orders") == ("orders", 0, "full")
+    with without_locks():
+        assert load.function("orders") == ("orders", 0, "full")
     stand_in = SimpleNamespace(token=7, check=lambda: None)
     assert load.function("orders", held=stand_in, mode="new") == ("orders", 7, "new")
 
 
-def test_locked_function_raises_in_a_child_process_of_a_task_instead_of_running_unlocked(monkeypatch: pytest.MonkeyPatch):
-    """A new process does not know the task."""
-
-    @locked("/orders")
-    def load() -> None: ...
-
-    monkeypatch.setattr("coord_airflow.decorators.parent_process", object)
-    monkeypatch.setenv("AIRFLOW_CTX_TASK_ID", "load")
-    with pytest.raises(RuntimeError, match="context"):
+def test_function_raises_outside_of_a_task():
+    calls = []
+    load = locked("/orders")(lambda: calls.append(True))
+    with without_locks():
         load()
+    with pytest.raises(RuntimeError, match="without_locks"):
+        load()
+    assert calls == [True]
+
+
+def test_task_takes_the_lock_in_a_thread_and_also_if_a_test_asks_for_none(client: coord_core.Client, run: Any):
+    @locked("/orders")
+    def write(held: Any) -> bool:
+        return client.lock("/orders").is_held(held.token)
+
+    @task
+    def load() -> bool:
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(write).result()
+
+    with DAG("threaded", schedule=None) as dag:
+        load()
+    with without_locks():
+        assert run(dag).result("load") is True
