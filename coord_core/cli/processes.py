@@ -71,14 +71,14 @@ def end_with_parent(parent: int) -> None:
         threading.Thread(target=watch_parent, name="parent", daemon=True).start()
 
 
-def close_inherited(kept: int) -> None:
+def close_inherited(*kept: int) -> None:
     """Close all open files of this process but standard input, output, error and `kept`.
 
     `os.closerange` could take minutes: if the container refuses the system call that closes a range at once (close_range(2), under
     an old seccomp profile), it tries each possible number.
     """
     for fd in open_files():
-        if fd > 2 and fd != kept:
+        if fd > 2 and fd not in kept:
             with contextlib.suppress(OSError):  # the descriptor is already closed
                 os.close(fd)
 

@@ -129,6 +129,27 @@ def test_hook_reads_one_message_or_a_range(client: coord_core.Client):
     for payload in (b"a", b"b", b"c"):
         client.topic("/loads").publish(payload)
     hook = CoordHook()
-    for offsets, expected in {(1,): b"b", (0, 2): b"ab", (1, 9): b"bc", (1, 1): b"", (2, 1): b"", (3,): b""}.items():
+    for offsets, expected in {(1,): b"b", (0, 2): b"ab", (1, 3): b"bc", (1, 1): b"", (2, 1): b""}.items():
         assert b"".join(message.payload for message in hook.read("/loads", *offsets)) == expected, offsets
+    hook.close()
+
+
+def test_read_raises_for_a_message_that_is_deleted_or_not_published(client: coord_core.Client):
+    topic = client.topic("/loads")
+    topic.create(max_records=2)
+    for payload in (b"a", b"b", b"c"):
+        topic.publish(payload)
+    until(lambda: topic.read()[0].offset == 1)
+    hook = CoordHook()
+    for offsets, words in {
+        (0,): "starts at 1",
+        (0, 3): "starts at 1",
+        (1, 9): "message 3",
+        (3,): "message 3",
+        (4,): "no offset",
+    }.items():
+        with pytest.raises(coord_core.NotFound, match=words):
+            hook.read("/loads", *offsets)
+    with pytest.raises(coord_core.NotFound):
+        hook.read("/none", 0)
     hook.close()

@@ -41,4 +41,4 @@ def test_dag_tests_of_the_manual_pass_without_a_cluster(command: str, tmp_path: 
     environment = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "HOME": str(tmp_path), "PYTEST_TIMEOUT": "180"}
     done = subprocess.run(["bash", "-c", command], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "3 passed" in done.stdout
+    assert "4 passed" in done.stdout

@@ -120,10 +120,13 @@ class GuardHandle(abc.ABC):
         """Kill the group at `deadline` (seconds of `clock`), and send SIGTERM `grace` seconds before."""
         earlier = deadline < self._shared.deadline
         self._shared.grace = grace
-        self._shared.on_wall = on_wall_clock_ns(_to_nanoseconds(deadline)) / 1e9
+        self._shared.on_wall = self._on_wall_clock(deadline)
         self._shared.deadline = deadline
         if earlier:
             self._send_to_guard(_RECHECK_DEADLINE)
+
+    def _on_wall_clock(self, deadline: float) -> float:
+        return on_wall_clock_ns(_to_nanoseconds(deadline)) / 1e9
 
     @abc.abstractmethod
     def _send_to_guard(self, word: bytes) -> None: ...

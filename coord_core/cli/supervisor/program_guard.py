@@ -15,20 +15,24 @@ import select
 import signal
 import socket
 import sys
+import tempfile
 import threading
 from pathlib import Path
 from typing import IO, NamedTuple, override
 
-from coord_core.cli.processes import ENDING
+from coord_core.cli.processes import ENDING, close_inherited
 from coord_core.cli.supervisor.command_processes import CommandProcesses, name_this_process_as_guard
 from coord_core.cli.supervisor.guard import _EXIT_MESSAGE, END_SECONDS_MAX, GuardHandle, _enforce_deadline, _has_ended, _SharedState
 from coord_core.cli.supervisor.process_table import Process
 from coord_core.system.clocks import clock
+from coord_core.system.interpreter import module_environment
 
 #: Each guard of an owner has one variable, with a number.  A node takes an unknown variable `COORD_...` for a mistyped setting.
 _MARK_PREFIX = "_COORD_GUARD_"
 #: The guard gets only the variables that an interpreter may need.  The others can have secrets.
 _INHERITED_PREFIXES = ("PYTHONHOME", "LD_", "DYLD_")
+
+_NEVER_S = 1e12
 
 _choosing_mark = threading.Lock()
 #: The owner's ends of the connections to its guards.  A guard learns of the owner's end when its connection is closed.
@@ -88,9 +92,6 @@ class ProgramGuard(GuardHandle):
 
     def __init__(self, scope: Scope) -> None:
         """Return when the guard runs.  Raises `OSError` if it cannot start."""
-        import tempfile
-
-        self._owner = os.getpid()
         self._connection, theirs = socket.socketpair()
         _connections.add(self._connection)
         with _choosing_mark:
@@ -101,13 +102,12 @@ class ProgramGuard(GuardHandle):
                 memory.write(bytes(mmap.PAGESIZE))
                 self._shared = _SharedState(memory.fileno())
                 with tempfile.TemporaryFile(buffering=0) as note:
-                    self.pid = _start(theirs, [self._owner, self._variable, scope], memory, note)
-                    self._note = note.fileno()
+                    self.pid, self._note = _start(theirs, [os.getpid(), self._variable, scope], memory, note)
         except BaseException:
             self._disconnect()
             raise
         os.environ.update(self.mark)
-        self.processes = StartedProcesses(self._owner, self.pid, self._variable, scope)
+        self.processes = StartedProcesses(os.getpid(), self.pid, self._variable, scope)
 
     @property
     def mark(self) -> dict[str, str]:
@@ -119,6 +119,11 @@ class ProgramGuard(GuardHandle):
         """An empty file for the processes of the same user, which only the guard keeps.  No kill leaves it behind.  Linux only."""
         path = Path(f"/proc/{self.pid}/fd/{self._note}")
         return path if os.path.exists(path) else None
+
+    @override
+    def _on_wall_clock(self, deadline: float) -> float:
+        """Never: the owner's tests may have replaced its wall clock.  The owner moves the deadline after a pause."""
+        return _NEVER_S
 
     def kill(self) -> None:
         """Kill the processes, wait for their end, and end the guard.  Leave their exit statuses to the owner's code."""
@@ -148,24 +153,27 @@ class ProgramGuard(GuardHandle):
         os.environ[self._variable] = ""  # A thread that copies the environment would fail if a variable disappeared meanwhile.
 
 
-def _start(connection: socket.socket, arguments: list[object], memory: IO[bytes], note: IO[bytes]) -> int:
-    """Start a guard, and return its pid."""
-    import subprocess
-
-    from coord_core.system.interpreter import module_environment
-
+def _start(connection: socket.socket, arguments: list[object], memory: IO[bytes], note: IO[bytes]) -> tuple[int, int]:
+    """Start a guard.  Return its pid, and its descriptor of `note`.  This avoids `subprocess`, which users' tests often mock."""
     environment = {name: value for name, value in os.environ.items() if name.startswith(_INHERITED_PREFIXES)}
     environment["PYTHONPATH"] = os.pathsep.join([module_environment()["PYTHONPATH"], str(Path(__file__).parents[3])])
-    # The path of a virtual environment often has the application's name, by which `pkill -f` would find the guard.
-    command = [os.path.realpath(sys.executable), "-S", "-P", "-m", __name__, json.dumps([memory.fileno(), *arguments])]
-    files = (memory.fileno(), note.fileno())
-    started = subprocess.run(
-        command, stdin=connection, capture_output=True, pass_fds=files, env=environment, cwd="/", start_new_session=True, check=False
-    )
-    if not started.stdout.strip().isdigit():
-        why = started.stderr.decode(errors="replace").strip()[-500:] or f"exit code {started.returncode}"
-        raise OSError(f"cannot start the process that ends this code's commands if it is killed: {why}")
-    return int(started.stdout)
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb") as report:
+        try:
+            free = max(memory.fileno(), note.fileno(), connection.fileno(), write_end) + 1
+            files = {free: memory.fileno(), free + 1: note.fileno(), 0: connection.fileno(), 1: write_end, 2: write_end}
+            # The path of a virtual environment often has the application's name, by which `pkill -f` would find the guard.
+            command = [os.path.realpath(sys.executable), "-S", "-P", "-m", __name__, json.dumps([free, free + 1, *arguments])]
+            actions = [(os.POSIX_SPAWN_DUP2, ours, theirs) for theirs, ours in files.items()]
+            starter = os.posix_spawn(command[0], command, environment, file_actions=actions)
+        finally:
+            os.close(write_end)
+        output = report.read().decode(errors="replace").strip()
+    with contextlib.suppress(ChildProcessError):  # the owner ignores SIGCHLD, or has reaped it
+        os.waitpid(starter, 0)
+    if not (pid := output.rpartition("\n")[2]).isdigit():
+        raise OSError(f"cannot start the process that ends this code's commands if it is killed: {output[-500:] or 'no output'}")
+    return int(pid), free + 1
 
 
 def _forget_guards() -> None:
@@ -180,12 +188,15 @@ os.register_at_fork(after_in_child=_forget_guards)
 
 
 def _main() -> None:
-    memory, owner, variable, scope = json.loads(sys.argv[1])
+    memory, note, owner, variable, scope = json.loads(sys.argv[1])
     name_this_process_as_guard()
     for signum in ENDING:
         signal.signal(signum, signal.SIG_IGN)
     if os.fork():
         os._exit(0)
+    os.setsid()
+    os.chdir("/")
+    close_inherited(note, memory)
     shared = _SharedState(memory)
     processes = StartedProcesses(owner, os.getpid(), variable, Scope(*scope))
     print(os.getpid(), flush=True)

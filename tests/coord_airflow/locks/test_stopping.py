@@ -90,7 +90,8 @@ CALLS = {
 
 @pytest.mark.quick(1, more=3)
 @pytest.mark.parametrize(
-    ("kind", "where"), [("plain", "main"), ("plain", "thread"), *((kind, "main") for kind in list(CALLS)[1:]), ("coroutine", "thread")]
+    ("kind", "where"),
+    [("plain", "main"), ("plain", "thread"), *((kind, "main") for kind in list(CALLS)[1:]), ("coroutine", "thread")],
 )
 def test_locked_function_is_stopped(work: Work, run: Any, kind: str, where: str):
     def call() -> None:
@@ -185,7 +186,7 @@ def test_timeout_ends_the_processes_of_a_block(work: Work):
 
 @pytest.mark.more
 def test_timeout_in_a_section_calls_on_kill_before_the_processes_are_killed(work: Work, run: Any, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("coord_airflow.runs.stopper._CLEANUP_TIMEOUT_S", 0)
+    monkeypatch.setattr("coord_airflow.stopper._CLEANUP_TIMEOUT_S", 0)
 
     class Load(BaseOperator):
         def execute(self, context: Any) -> None:

@@ -168,7 +168,7 @@ class CoordHook(BaseHook):
         is_whole_task: bool = False,
     ) -> Iterator[tuple[Grant, Callable[[], contextlib.AbstractContextManager[None]]]]:
         """`lock`.  It also yields a context manager for the time in which the block is suspended, as in a generator."""
-        from coord_airflow.runs.stopper import guarding_block
+        from coord_airflow.stopper import guarding_block
 
         if (self.coord_conn_id, str(name).strip("/")) in locks_of_task:
             raise InvalidRequest(f"this task would wait for ever for {name}: its section has that lock already", field="name")
@@ -293,7 +293,9 @@ class CoordHook(BaseHook):
                 why = f"was deleted, and the topic now starts at {found[0].offset}: let the topic keep its messages longer"
             else:
                 why = "was deleted, or is not published yet"
-            raise NotFound(f"message {missing} of {topic} {why}.  To read the others, use get_conn().topic({topic!r}).read({start})")
+            raise NotFound(
+                f"message {missing} of {topic} {why}.  To read the others, use get_conn().topic({topic!r}).read({start})"
+            )
         return messages
 
     def test_connection(self) -> tuple[bool, str]:

@@ -1,4 +1,4 @@
-"""`Watchdog`: renews the leases of a task that works, and stops the task when one is lost (`stopper`).
+"""`Watchdog`: renews the leases of a task that works, and stops the task when one is lost (`coord_airflow.stopper`).
 
 Rule: a task has stopped only when its code and the processes that it has started have ended.
 """
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from coord_airflow.runs.lease import Lease, keep_all
-from coord_airflow.runs.stopper import POLL_INTERVAL_S, Stopper
+from coord_airflow.stopper import POLL_INTERVAL_S, Stopper
 
 #: Seconds in which a thread of the watchdog ends, or the task's process after it has reported its stop.
 _END_TIMEOUT_S = 5.0
@@ -29,7 +29,9 @@ class Watchdog:
         self._leases = leases
         #: The reason why the task must stop, once a lease is lost.
         self._stop_reason: str | None = None
-        self._stopper = Stopper(lambda: self._stop_reason, is_whole_task=True, owns_process=owns_process, before_exit=self._end_leases)
+        self._stopper = Stopper(
+            lambda: self._stop_reason, is_whole_task=True, owns_process=owns_process, before_exit=self._end_leases
+        )
         self._is_over = threading.Event()
         self._keeper = threading.Thread(target=asyncio.run, args=(self._keep_leases(),), name="coord-lock", daemon=True)
         self._keeper.start()

@@ -1,7 +1,7 @@
 """`Stopper`: stops code that has lost its lock, and ends the processes that this code has started.
 
-The code is the task of a section (`watchdog`), or a block of `CoordHook().lock` (`guarding_block`).  At a loss, the stopper calls
-the task's `on_kill`, interrupts the code, and kills the processes.  It interrupts
+The code is the task of a section (`runs.watchdog`), or a block of `CoordHook().lock` (`guarding_block`).  At a loss, the stopper
+calls the task's `on_kill`, interrupts the code, and kills the processes.  It interrupts
 
     the main thread     with SIGTERM, whose handler raises an exception.  That also ends a blocking call
     another thread      with an exception that Python raises there as soon as the thread runs Python code
@@ -30,6 +30,7 @@ from coord_airflow.hold_limit import is_dag_test
 from coord_core.cli.supervisor.guard import Act
 from coord_core.cli.supervisor.program_guard import ProgramGuard, Scope
 from coord_core.errors import LockLost, LostError
+from coord_core.system.clocks import clock
 from coord_core.text import escape_log
 
 if TYPE_CHECKING:
@@ -62,7 +63,12 @@ class Stopper:
     """
 
     def __init__(
-        self, why_stop: Callable[[], str | None], *, is_whole_task: bool, owns_process: bool, before_exit: Callable[[], None] = lambda: None
+        self,
+        why_stop: Callable[[], str | None],
+        *,
+        is_whole_task: bool,
+        owns_process: bool,
+        before_exit: Callable[[], None] = lambda: None,
     ) -> None:
         self._why_stop, self._owns_process, self._before_exit = why_stop, owns_process, before_exit
         self._pid = os.getpid()
@@ -302,8 +308,10 @@ def guarding_block(client: Client, grant: Grant, *, is_whole_task: bool = False)
         # Nobody could report the task's result, or end it.  Airflow would start the next try beside it.
         if owns_process and os.getppid() != supervisor:
             raise LockLost(f"this task gives up {grant.path}, because its supervisor has ended", token=grant.token)
-        if deadline := client.session.lease_deadline:  # The guard then also covers a process that hangs.
-            stopper.guard.hold_until(deadline, 0)
+        if deadline := client.session.lease_deadline:
+            stopper.guard.hold_until(deadline, 0)  # The guard then also covers a process that hangs.
+            if deadline - clock() < min(_ON_KILL_TIMEOUT_S, client.session.ttl / 10):  # The rest is the time to stop.
+                raise LockLost(f"{grant.path} could not be renewed, and its lease is about to end", token=grant.token)
 
     def why_stop() -> str | None:
         try:
