@@ -40,7 +40,7 @@ _connections: set[socket.socket] = set()
 
 
 class Scope(NamedTuple):
-    """Which new processes of the owner belong to the code.  Only Linux tells threads apart, by their native ids."""
+    """Which new processes belong to the code while the owner runs.  Only Linux tells threads apart, by their native ids."""
 
     #: Only the children of this thread.  None: those of all threads.
     thread: int | None = None
@@ -58,6 +58,9 @@ class StartedProcesses(CommandProcesses):
         self._scope = scope
         #: The processes that other threads have started.  They have the mark, too.
         self._spared: set[int] = set()
+
+    def spare_none(self) -> None:
+        self._scope, self._spared = Scope(group=self._scope.group), set()
 
     @override
     def _is_known_member(self, process: Process) -> bool:
@@ -203,7 +206,10 @@ def _main() -> None:
     null = os.open(os.devnull, os.O_WRONLY)
     for stream in (1, 2):
         os.dup2(null, stream)
-    _enforce_deadline(shared, processes, 0)
+    if _enforce_deadline(shared, processes, 0):
+        # The owner has ended.  No other code needs its processes any more, and the other threads may have worked for this code.
+        processes.spare_none()
+        processes.kill(daemons=True)
     os._exit(0)
 
 

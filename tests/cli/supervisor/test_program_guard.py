@@ -51,6 +51,20 @@ def test_new_processes_end_and_no_file_stays(end: str, tmp_path: Path):
             os.killpg(owner.pid, signal.SIGKILL)
 
 
+def test_kill_of_the_owner_also_ends_the_children_of_other_threads():
+    program = """
+import os, subprocess, time
+from coord_core.cli.supervisor.program_guard import ProgramGuard, Scope
+
+guard = ProgramGuard(Scope(other_threads=(os.getpid(),)))
+subprocess.Popen(["sleep", "120"])
+print(guard.processes.running(daemons=True), flush=True)
+time.sleep(0.3)
+os.kill(os.getpid(), 9)
+"""
+    assert subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, timeout=60, check=False).stdout == b"[]\n"
+
+
 def test_code_that_shuts_the_guard_down_keeps_its_processes_and_has_no_other_child():
     program = """
 import os, subprocess, time
