@@ -38,12 +38,12 @@ with DAG("external", schedule=None), locked_section("/external"):
     load(SCRIPT, "{{ dag_run.conf.path }}")
 
 with DAG("decorator", schedule=None):
-    task(locked("/decorator")(work), task_id="load")(SCRIPT, "{{ dag_run.conf.path }}")
+    task(locked("/decorator", ttl=15)(work), task_id="load")(SCRIPT, "{{ dag_run.conf.path }}")
 
 with DAG("hook", schedule=None):
     @task
     def load(path):
-        with CoordHook().lock("/hook"):
+        with CoordHook().lock("/hook", ttl=15):
             work(SCRIPT, path)
 
     load("{{ dag_run.conf.path }}")
