@@ -3,6 +3,7 @@
     hooks/coord         `CoordHook`: the connection, and calls to the cluster from within one task
     decorators          `@locked` holds a lock while the function of a task runs
     child_process       checks a `@locked` function in a process that a task has started
+    stopper             stops code that has lost its lock, and the processes that it has started
     sections            `locked_section` holds locks while the tasks of a `with` block run
     operators/          take and release locks and permits, resign, publish messages
     sensors/            wait in a worker for a lock, for permits, for leadership or for a message
