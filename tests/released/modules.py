@@ -25,9 +25,9 @@ INTERNAL = {
     """,
     "coord_airflow": """
         child_process default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping mark_guard
-        operators.keeper operators.release parsing plugins.overview plugins.page plugins.pauses plugins.run_links runs runs.*
-        section_end sensors.base sensors.holding sensors.topic_group session standby stopper stubs templates triggers.base
-        triggers.holding triggers.renewing twins watchers
+        operators.keeper operators.release parsing plugins.election plugins.overview plugins.page plugins.pauses plugins.run_links
+        runs runs.* section_end sensors.base sensors.holding sensors.topic_group session standby stopper stubs templates
+        triggers.base triggers.holding triggers.renewing twins watchers
     """,
     "coord_tooz": "errors groups names",
 }
