@@ -7,7 +7,7 @@ Rules:
 - Offsets start at 0, rise by one, and are never used twice.
 - If a topic has too many bytes, it deletes a segment at once, but never the newest record.  If it has too many records, it
   deletes a segment as soon as enough records are left without it.  By age, it deletes a segment when its last record is too old.
-- The caller can keep unread records from deletion by age.  Meanwhile, only a limited number of segments end by age.  Otherwise
+- The caller can keep unread records from deletion by age.  Then only a limited number of segments end by age.  Otherwise
   they would be merged, and the size limit would delete most of the topic at once.
 - A lower retention can leave one segment that is far too large.  `cut` shortens it.
 - There are at most SEGMENTS_MAX.  Above, the two oldest are merged.
@@ -23,7 +23,7 @@ from coord_core.protocol.topics import Retention
 #: A segment is full when it reaches 1/_SEGMENTS_PER_LIMIT of any retention limit.
 _SEGMENTS_PER_LIMIT = 64
 
-#: While unread records are kept, a segment ends by age only if there are fewer.  The size limit makes up to 128 more.
+#: If unread records are kept, a segment ends by age only if there are fewer.  The size limit makes up to 128 more.
 _UNREAD_SEGMENTS_MAX = 96
 
 #: A smaller segment is not cut: that would free little, and make its size inexact.
@@ -40,7 +40,7 @@ class Segment:
         self.first = first
         self.count = count
         self.bytes = size
-        #: The cluster time of the segment's first and last record.
+        #: The cluster time of the segment's first and last record.  `restart_age` raises the latter.
         self.first_ms = first_ms
         self.last_ms = last_ms
 
@@ -77,7 +77,7 @@ class Segments:
         self._age_max = no_limit if retention.age_ms is None else max(1, retention.age_ms // _SEGMENTS_PER_LIMIT)
 
     def append(self, size: int, time_ms: int, *, is_ageing: bool = True) -> int:
-        """Add a record of `size` bytes; return its offset.  `is_ageing`: False while the oldest records are kept as unread."""
+        """Add a record of `size` bytes; return its offset.  `is_ageing`: False if unread records can outlast the age."""
         offset = self.end
         self.end = offset + 1
         self.bytes += size
@@ -91,6 +91,14 @@ class Segments:
         segment.bytes += size
         segment.last_ms = time_ms
         return offset
+
+    def restart_age(self, start: int, end: int, time_ms: int) -> None:
+        """Let the age of the records from `start` up to `end` count from `time_ms`."""
+        for segment in reversed(self._segments):
+            if segment.first + segment.count <= start:
+                break
+            if max(segment.first, start) < end:
+                segment.last_ms = time_ms
 
     def trim(self, time_ms: int, unread: int | None = None) -> bool:
         """Delete the segments that the retention excludes; return whether there were any.

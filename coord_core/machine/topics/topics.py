@@ -7,7 +7,7 @@ Rules:
   the entry that created it, and distinguishes it from a later topic with the same path.
 - `segments` tracks which records are kept, `consumer_groups` the positions of the groups.
 - An age that nobody has chosen deletes nothing that a group has not read.  While the oldest records are too old but unread, the
-  topic has no timer.  It goes on when a group moves or ends.
+  topic has no timer.  It goes on when a group moves or ends.  That age starts again for the records that a group commits.
 - For a message that is published with `once`, `deduplication` remembers its place.  In the first version, a value does.
 """
 
@@ -283,7 +283,7 @@ class Topics:
     def _add_record(self, topic: Topic, message: TopicPublish | Message, size: int) -> TopicRecord:
         """Give the message the next offset, and pass it on to be stored."""
         entry = self._entry
-        offset = topic.kept.append(size, entry.time_ms, is_ageing=topic.timer is not None)
+        offset = topic.kept.append(size, entry.time_ms, is_ageing=not self._keeps_unread(topic))
         record = TopicRecord(offset, entry.index, entry.time_ms, message.payload, message.key, message.headers)
         entry.effects.records.append((topic.number, record))
         return record
@@ -351,9 +351,14 @@ class Topics:
         if isinstance(topic, Failed):
             return topic
         earliest = topic.kept.earliest if self._entry.version >= VERSION_MISSED else 0
+        group = topic.groups.get(operation.group)
+        before = (group and group.committed) or 0
         result = self._consumer_groups.commit(attachment, topic, operation, earliest)
-        if topic.timer is None and self._keeps_unread(topic):
-            self._apply_retention(operation.path, topic)
+        if self._keeps_unread(topic):
+            if not (operation.seek or isinstance(result, Failed)):
+                topic.kept.restart_age(before, operation.offset, self._entry.time_ms)
+            if topic.timer is None:
+                self._apply_retention(operation.path, topic)
         return result
 
     def _claim_consumer_group(self, attachment: Attachment, request: RequestNumber, operation: TopicClaim) -> Result:

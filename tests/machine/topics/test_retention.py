@@ -59,12 +59,39 @@ def test_age_that_nobody_has_chosen_deletes_messages_only_when_every_group_has_r
     process.call(TopicPublish("/t", b"new"))
     assert (info(log).earliest, info(log).keeps_unread) == (0, True)
     assert log.machine.next_deadline_ms() is None
-    assert process.call(TopicCommit("/t", "g", 2)).trimmed == [(info(log).topic, 2)]
+    process.call(TopicCommit("/t", "g", 2))
+    assert log.wait(WEEK_MS).trimmed == [(info(log).topic, 2)]
     for group in ("g", "fast"):
         process.call(TopicCommit("/t", group, 4))
     log.wait(WEEK_MS)
     assert info(log).earliest == 4
     assert [group.missed for group in info(log).groups] == [0, 0]
+
+
+def test_default_age_starts_again_when_a_group_reads_a_message():
+    """An Airflow task reads a message after its sensor or watcher has committed it, which may be weeks after it was published."""
+    log, process = unread_topic()
+    log.wait(30 * DAY_MS)
+    earliest = []
+    for offset in (1, 3, 3):
+        process.call(TopicCommit("/t", "g", offset))
+        log.wait(4 * DAY_MS)
+        earliest.append(info(log).earliest)
+    assert earliest == [0, 1, 3]
+
+
+def test_default_age_does_not_start_again_for_messages_that_a_seek_skips():
+    log, process = unread_topic()
+    log.wait(30 * DAY_MS)
+    process.call(TopicCommit("/t", "g", 2, seek=True))
+    assert info(log).earliest == 2
+
+
+def test_chosen_age_does_not_start_again():
+    log, process = unread_topic(TopicCreate("/t", chooses_age=True))
+    process.call(TopicCommit("/t", "g", 3))
+    log.wait(WEEK_MS - DAY_MS)
+    assert info(log).earliest == 3
 
 
 @pytest.mark.parametrize(
@@ -132,6 +159,17 @@ def test_size_limit_deletes_only_a_small_part_of_the_unread_messages_of_years():
         process.call(TopicPublish("/t", bytes(52)), low_water=process.last_request)
         log.wait(DAY_MS)
     assert 62_000 < info(log).bytes <= 64_000
+
+
+def test_group_that_falls_ever_further_behind_does_not_keep_what_it_has_read():
+    """The topic always has a timer then.  If it ended a segment each day, the oldest ones would be merged."""
+    log, process = unread_topic()
+    log.check_every = 50
+    for day in range(600):
+        process.call(TopicPublish("/t", b"m"), low_water=process.last_request)
+        process.call(TopicCommit("/t", "g", day // 4))
+        log.wait(DAY_MS)
+    assert 140 < info(log).earliest < 150
 
 
 def test_entry_fires_fewer_timers_of_topics_with_many_groups():
