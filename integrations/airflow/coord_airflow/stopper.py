@@ -185,7 +185,8 @@ class _Body:
             return
         self._pause()
         self.has_ended.set()
-        if signal.getsignal(signal.SIGTERM) is self and threading.current_thread() is threading.main_thread():
+        handler: Any = signal.getsignal(signal.SIGTERM)
+        if handler is self and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, _skip_ended(self._earlier_handler))
 
     @contextlib.contextmanager
