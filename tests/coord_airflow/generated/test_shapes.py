@@ -10,11 +10,11 @@ import pytest
 from airflow.sdk import TaskGroup
 from coord_airflow import standby
 from coord_airflow.policy import TASK_ID, leader_only
-from coord_airflow.runs.shape import sections_of
+from coord_airflow.runs.shape import can_skip_others, sections_of
 
 from tests.coord_airflow.generated.outcomes import outcomes
 from tests.coord_airflow.generated.shapes import WRAPPER_IMPORT, Shape, chosen_seeds, generate_shape
-from tests.coord_airflow.generated.work import name_of
+from tests.coord_airflow.generated.work import Work, name_of
 from tests.support.tiers import more, slow
 
 #: Number of failures to show, the shortest DAGs first.
@@ -42,6 +42,7 @@ def find_violations(shape: Shape) -> list[str]:
         if WRAPPER_IMPORT in shape.source:
             plain = _build_dag(shape.source.replace(WRAPPER_IMPORT, ""), locked_section=_plain_group)
             violations += _find_changed_outcomes("locked_section", [outcomes(plain, names) for names in failing], expected, failing)
+        violations += _find_wrong_stubs(shape, failing)
         leader_only("/policy")(dag)
         _validate_dag(dag)
         violations += _find_changed_outcomes("the policy", expected, [outcomes(dag, names) for names in failing], failing)
@@ -95,6 +96,23 @@ def _find_wrong_sensors(shape: Shape, dag: Any) -> Iterator[str]:
         found = _tasks_guarded_by(dag.task_dict["leads"]) & shape.tasks.keys()
         if found != set(shape.after_sensor):
             yield f"A1: the sensor guards {sorted(found)}, not {sorted(shape.after_sensor)}"
+
+
+def _find_wrong_stubs(shape: Shape, failing: list[list[str]]) -> Iterator[str]:
+    """Turn the tasks outside of sections into stubs, and apply the policy."""
+    dag = _build_dag(shape.source.replace(WRAPPER_IMPORT, ""), locked_section=_plain_group)
+    expected = [outcomes(dag, names) for names in failing]
+    stubs = [task for task in dag.tasks if task.operator_class is Work and not sections_of(task)]
+    stubs = [task for task in stubs if task.trigger_rule == "all_success" or not any(map(can_skip_others, task.upstream_list))]
+    for task in stubs:
+        task.is_stub = True
+    dag.max_active_runs = 1
+    leader_only("/policy")(dag)
+    _validate_dag(dag)
+    yield from _find_changed_outcomes("the check of a stub", expected, [outcomes(dag, names) for names in failing], failing)
+    for name in (name_of(task.task_id) for task in stubs if not task.is_teardown):
+        if outcomes(dag, [f"{name}__leader_check"])[name] == "success":
+            yield f"A1: the stub {name} works although its check has failed"
 
 
 def _tasks_guarded_by(sensor: Any) -> set[str]:
