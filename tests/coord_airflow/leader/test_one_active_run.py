@@ -18,6 +18,7 @@ from coord_airflow.mark_guard import MarkGuard
 from coord_airflow.policy import leader_only
 from coord_airflow.runs import mark as marks
 from coord_airflow.runs.mark import MARK, Mark
+from coord_airflow.runs.slots import Slot
 from coord_airflow.sections import locked_section
 from coord_airflow.sensors.leader import LeaderSensor
 from coord_airflow.triggers.renewing import RenewingTrigger
@@ -277,16 +278,16 @@ def test_trigger_of_a_deferred_task_renews_the_mark(eu: Any):
 
 
 @pytest.fixture
-def run_scheduled(monkeypatch: pytest.MonkeyPatch) -> Callable[[DAG], Run]:
+def run_scheduled(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Run]:
     """Run the interval `OLD` of a DAG with the type and the id that a scheduler gives a run."""
 
     def create(*, dag: Any, **arguments: Any) -> Any:
         own = {"run_id": f"scheduled__{OLD.isoformat()}", "run_type": DagRunType.SCHEDULED, "state": dagrun.DagRunState.RUNNING}
         return dag.create_dagrun(**arguments | own)
 
-    def run(dag: DAG) -> Run:
+    def run(dag: DAG, **options: Any) -> Run:
         serialize(dag)
-        return Run(dag.test(run_after=OLD, logical_date=OLD))
+        return Run(dag.test(run_after=OLD, logical_date=OLD, **options))
 
     monkeypatch.setattr(dagrun, "get_or_create_dagrun", create)
     return run
@@ -342,3 +343,30 @@ def test_stalled_run_fails_before_its_next_task_and_tears_down(campaign: Any, ru
         "failed",
         {"leads": "success", "stall": "success", "publish": "failed", "clean": "success"},
     )
+
+
+@pytest.mark.more
+def test_task_after_a_marked_sensor_waits_without_a_slot(campaign: Any, run_scheduled: Any, monkeypatch: pytest.MonkeyPatch):
+    former, _ = campaign("eu"), campaign("tests")
+    old = passed(Requested("eu", dag=prices(dag_id="marked_sensor")))
+    former.resign()
+    events, leave = [], Slot.leave
+    monkeypatch.setattr(Slot, "leave", lambda *all: (events.append("leaves"), old.end(True), leave(*all)))
+    with prices(dag_id="marked_sensor") as dag:
+        LeaderSensor(task_id="leads", election="/leader") >> task(lambda: events.append(holder(mark_of(old))), task_id="work")()
+    assert run_scheduled(dag, mark_success_pattern="leads").state == "success"
+    assert (events, holder(mark_of(old))) == (["leaves", "tests"], None)
+
+
+@pytest.mark.more
+def test_run_finishes_during_an_outage_before_its_next_interval_is_due(
+    campaign: Any, run_scheduled: Any, monkeypatch: pytest.MonkeyPatch, unused_address: str
+):
+    campaign("tests")
+    unreachable = json.dumps({"conn_type": "coord", "host": unused_address, "extra": {"timeout": "100ms"}})
+    monkeypatch.setattr("coord_airflow.runs.run_end._TRIES", 1)
+    with prices(dag_id="outage") as dag:
+        cut = task(lambda: monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", unreachable), task_id="cut")()
+        LeaderSensor(task_id="leads", election="/leader") >> cut >> Deferring(task_id="query")
+    done = run_scheduled(dag)
+    assert (done.state, done.result("query")) == ("success", 42)
