@@ -216,16 +216,21 @@ def _check_claim(ti: Any, hint: Mapping[str, Any]) -> None:
 @contextlib.contextmanager
 def _marking_started_runs(passed: list[Mapping[str, Any]], context: Any) -> Iterator[None]:
     ti = context["ti"]
-    if ti.task.outlets:
-        _mark_triggered_runs(passed, (ti.dag_id, ti.run_id, ti.task_id))
+    source = ti.dag_id, ti.run_id, ti.task_id
+    # Mark at the start, because a task can end in its trigger.  After an outage, there is a second chance before the asset event.
+    is_unmarked = bool(ti.task.outlets) and not _mark_triggered_runs(passed, source)
     try:
         yield
     except DagRunTriggerException as trigger:
         _mark_triggered_runs(passed, (trigger.trigger_dag_id, trigger.dag_run_id))
         raise
+    if is_unmarked:
+        _mark_triggered_runs(passed, source)
 
 
-def _mark_triggered_runs(passed: list[Mapping[str, Any]], source: tuple[str, ...]) -> None:
+def _mark_triggered_runs(passed: list[Mapping[str, Any]], source: tuple[str, ...]) -> bool:
+    """Return whether all markers were written."""
+    is_marked = True
     for output in passed:
         if output["session"] is not None:
             continue  # the leader is a DAG run or a task, not the whole deployment
@@ -236,3 +241,5 @@ def _mark_triggered_runs(passed: list[Mapping[str, Any]], source: tuple[str, ...
                 )
         except CoordError as error:
             logger.warning("runs that this task starts can fail or be skipped if another deployment takes over: %s", error)
+            is_marked = False
+    return is_marked

@@ -3,6 +3,8 @@
 # ruff: noqa: F811 -- fixtures are imported
 
 import itertools
+import json
+import os
 import random
 from types import SimpleNamespace
 from typing import Any
@@ -11,7 +13,7 @@ import pendulum
 import pytest
 from airflow.sdk import DAG, Asset, AssetWatcher
 from airflow.sdk.exceptions import AirflowFailException, AirflowSkipException
-from coord_airflow.standby import _mark_triggered_runs
+from coord_airflow.standby import _mark_triggered_runs, _marking_started_runs, event_marker_paths
 
 import coord_core
 from tests.coord_airflow.leader.deployments import campaign, eu, free  # noqa: F401 -- fixtures
@@ -197,3 +199,17 @@ def test_no_history_skips_local_events_or_runs_an_interval_twice(campaign: Any, 
                 assert ("asset events" in runs[name].why) is has_local_events[name], f"seed {seed}"
                 assert result == "fails" or not has_local_events[name], f"seed {seed}"
         assert len(worked) <= 1, f"seed {seed}"
+
+
+def test_task_that_starts_during_an_outage_marks_its_event_at_its_end(
+    client: coord_core.Client, unused_address: str, monkeypatch: pytest.MonkeyPatch
+):
+    output = {"election": "/leader", "member": "eu", "epoch": 1, "session": None, "coord_conn_id": "flaky"}
+    ti = SimpleNamespace(dag_id="late", run_id="late", task_id="late", task=SimpleNamespace(outlets=[Asset("orders")]))
+    monkeypatch.setenv(
+        "AIRFLOW_CONN_FLAKY", json.dumps({"conn_type": "coord", "host": unused_address, "extra": {"timeout": "100ms"}})
+    )
+    with _marking_started_runs([output], {"ti": ti}):
+        monkeypatch.setenv("AIRFLOW_CONN_FLAKY", os.environ["AIRFLOW_CONN_COORD_DEFAULT"])
+    [path] = event_marker_paths("/leader", "eu", SimpleNamespace(consumed_asset_events=[event({}, "late")]))
+    assert client.value(path).get() is not None
