@@ -39,7 +39,10 @@ class RenewingTrigger(BaseTrigger):
     def around(cls, trigger: BaseTrigger, leases: list[Lease], mark: Mark | None = None) -> RenewingTrigger:
         classpath, arguments = trigger.serialize()
         renewing = cls(
-            classpath=classpath, arguments=arguments, leases=[lease.plain() for lease in leases], mark=mark and mark.plain()
+            classpath=classpath,
+            arguments=arguments,
+            leases=[lease.plain() for lease in leases],
+            mark=mark.plain() if mark else None,
         )
         renewing.trigger_queue_inherited_from_task = trigger.trigger_queue_inherited_from_task
         return renewing
