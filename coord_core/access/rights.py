@@ -49,6 +49,10 @@ def _no_paths(request: Request) -> Iterable[str]:
     return ()
 
 
+def _paths_of_write(write: values.ValueSet) -> Iterable[str]:
+    return write.path, write.unless_held, *write.unless_exist, write.until_taken.path if write.until_taken else ""
+
+
 def _paths_of_job(job: jobs.AcquireAll) -> Iterable[str]:
     of_needs = (path for need in job.needs for path in (need.path, *need.pauses))
     return job.path, job.own_lock, job.done, job.wait.done if job.wait else "", job.queued[0] if job.queued else "", *of_needs
@@ -88,7 +92,7 @@ NEEDS: Final[dict[type, Need]] = {
     # Operations that touch more than one path.
     **_require_role(Role.USE, operations.AcquireFor, paths=lambda it: (it.path, it.done, it.queued[0] if it.queued else "")),
     **_require_role(Role.USE, operations.ReleaseFor, paths=lambda it: (it.path, it.done)),
-    **_require_role(Role.USE, values.ValueSet, paths=lambda it: (it.path, it.unless_held, *it.unless_exist)),
+    **_require_role(Role.USE, values.ValueSet, paths=_paths_of_write),
     **_require_role(Role.USE, topics.TopicPublish, paths=lambda it: (it.path, it.once, it.fence.path if it.fence else "")),
     **_require_role(Role.USE, parking.Park, paths=lambda it: (it.path, it.gate)),
     **_require_role(Role.USE, jobs.AcquireAll, paths=_paths_of_job),

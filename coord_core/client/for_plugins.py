@@ -81,13 +81,17 @@ def gather(client: Client, calls: Callable[[AsyncClient], Iterable[Awaitable[Any
 
 
 async def write_value(client: AsyncClient, write: ValueSet) -> int | None:
-    """Like `compare_and_set`, with the condition `unless_exist`.  That is not public, because an older cluster ignores it."""
+    """Like `compare_and_set`, with the fields `unless_exist` and `until_taken`.
+
+    They are not public: an older cluster ignores the first, and the second depends on how a plugin names its detached sessions.
+    """
     core = client._core
     operation = replace(
         write,
         path=core.full_path(write.path),
         unless_held=write.unless_held and core.full_path(write.unless_held),
         unless_exist=tuple(map(core.full_path, write.unless_exist)),
+        until_taken=write.until_taken and replace(write.until_taken, path=core.full_path(write.until_taken.path)),
     )
     result: ValueWritten | ValueConflict = await core.driver().run(operation, operation.path)
     return result.version if isinstance(result, ValueWritten) else None

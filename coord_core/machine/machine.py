@@ -327,6 +327,13 @@ class Machine:
         for path in attachment.revocations:
             self._revocations.remove(attachment, path)
 
+    def end_witnesses(self) -> None:
+        """Delete the values that say that nobody else has had a lock, because this state may lack the latest grants.
+
+        This is no entry.  So it is only for a state that becomes the first snapshot of a new cluster.
+        """
+        self._values.end_witnesses()
+
     def revocations(self, session: SessionId) -> Iterator[tuple[Attachment, Revocation]]:
         """Yield what was taken away from the processes of a session: see `Revocations.of`."""
         return self._revocations.of(session)

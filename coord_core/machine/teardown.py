@@ -54,6 +54,7 @@ def tear_down(machine: Machine, budget: int) -> bool:
         machine._locks.last_runs.newer,
         machine._locks.last_runs.older,
         machine._entry.awaited_locks.callbacks,
+        machine._values._witnesses,
         machine.logs,
         streams._of_attachment,
         streams.by_name,

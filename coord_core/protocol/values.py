@@ -2,7 +2,7 @@
 
 import msgspec
 
-from coord_core.protocol.base import AnswerStruct, OperationStruct, QueryStruct, ResultStruct
+from coord_core.protocol.base import AnswerStruct, Fence, OperationStruct, QueryStruct, ResultStruct
 
 #: Maximum number of paths in `ValueSet.unless_exist`.
 ABSENT_PATHS_MAX = 8
@@ -22,6 +22,10 @@ class ValueSet(OperationStruct, frozen=True, tag=4):
     unless_held: str = ""
     #: Write only if nothing exists at these paths.  A cluster below machine version 7 ignores this condition.
     unless_exist: tuple[str, ...] = ()
+    #: Make the value the *witness* of a lock, semaphore or read-write lock: the cluster deletes it when it grants that path to
+    #: anyone but a detached session whose name is in the value's folder.  The write is refused with `StaleToken` unless the path is
+    #: held with this token.  A path has one witness, so the write deletes an earlier one.
+    until_taken: Fence | None = None
 
 
 class ValueDelete(OperationStruct, frozen=True, tag=5):

@@ -183,7 +183,11 @@ def _value_set(it: Everything) -> GeneratedRequest:
     draw = it.random
     held = it.path("lock") if draw.random() < 0.2 else ""
     ttl_ms, expected = draw.choice((None, 10, 50)), draw.choice((None, None, None, 0))
-    return it.anyone(), ValueSet(it.path("value"), draw.randbytes(2), ttl_ms, expected, held)
+    write = ValueSet(it.path("value"), draw.randbytes(2), ttl_ms, expected, held)
+    if draw.random() < 0.3:
+        granted = it.among(draw.choice((LockAcquire, SemaphoreAcquire, ReadWriteAcquire)), lambda granted: True)
+        write = replace(write, until_taken=Fence(granted.operation.path, granted.answer.token))
+    return it.anyone(), write
 
 
 def _value_delete(it: Everything) -> GeneratedRequest:

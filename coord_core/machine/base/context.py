@@ -6,7 +6,7 @@ from typing import Protocol
 from coord_core.machine.base.entry import CurrentEntry
 from coord_core.machine.base.names import Names
 from coord_core.machine.base.revocations import Revocations
-from coord_core.machine.base.sessions import Sessions
+from coord_core.machine.base.sessions import Attachment, Sessions
 from coord_core.machine.base.streams import Streams
 from coord_core.machine.base.timers import Timers
 from coord_core.types import TopicNumber
@@ -36,10 +36,18 @@ class MessageLogs(dict[TopicNumber, LogRange]):
         return ((number, kept.earliest, kept.end) for number, kept in self.items())
 
 
+class Witness(Protocol):
+    """A value that ends when another client gets a lock or a semaphore: see `ValueSet.until_taken`."""
+
+    def on_grant(self, holder: Attachment) -> None: ...
+
+    def end(self) -> None: ...
+
+
 class Context:
     """The shared parts.  A resource keeps those that it uses."""
 
-    __slots__ = ("entry", "logs", "names", "revocations", "sessions", "streams", "timers")
+    __slots__ = ("entry", "logs", "names", "revocations", "sessions", "streams", "timers", "witnesses")
 
     def __init__(self) -> None:
         #: The entry that is being applied.
@@ -55,3 +63,5 @@ class Context:
         self.streams = Streams(self.entry, self.sessions, self.names)
         #: The message logs that each node stores outside the state machine.
         self.logs = MessageLogs()
+        #: The witnesses, by the path of their lock.  `values` maintains this table, and each grant looks its path up here.
+        self.witnesses: dict[str, Witness] = {}

@@ -47,6 +47,7 @@ What each version added:
         a key has a pending call, which a later one replaces, and a dispatcher sends (`pending`)
         a request gets no permit beyond its own limit, unless an operator has set one (`semaphores`)
         a value can be written on the condition that other paths are free (`values`)
+        a value can be the witness of a lock, and ends when another client gets that lock (`values`)
         single limits of a topic can change, and an age that nobody has chosen deletes nothing that a group has not read (`topics`)
 """
 

@@ -92,7 +92,7 @@ type Index = dict[AttachmentId, MutableMapping[RequestNumber, Claim]]
 class Claims[R: Queued](ABC):
     """Base of the types of resources that have claims.  `R` is the type that a subclass handles."""
 
-    __slots__ = ("_entry", "_held", "_names", "_sessions", "_timers", "_waiting", "waiters_total")
+    __slots__ = ("_entry", "_held", "_names", "_sessions", "_timers", "_waiting", "_witnesses", "waiters_total")
 
     #: The name of the type in error messages.
     noun: ClassVar[str]
@@ -104,6 +104,7 @@ class Claims[R: Queued](ABC):
         self._sessions = context.sessions
         self._names = context.names
         self._timers = context.timers
+        self._witnesses = context.witnesses
         self._held: Index = {}
         self._waiting: Index = {}
         #: The number of waiters of all resources of this type.

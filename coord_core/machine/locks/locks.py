@@ -317,6 +317,8 @@ class Locks(Claims[Lock]):
         assert claim.attachment.alive, "a waiter leaves its queue in the entry that ends its attachment"
         claim.token = FencingToken(entry.index)
         put(self._held, claim.attachment.id, claim.request, claim)
+        if claim.path in self._witnesses:
+            self._witnesses[claim.path].on_grant(claim.attachment)
         if entry.awaited_locks.watched or entry.awaited_locks.callbacks:
             entry.awaited_locks.granted(claim.path)
         if self._streams.by_name:

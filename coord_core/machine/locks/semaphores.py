@@ -298,6 +298,8 @@ class Semaphores(Claims[Semaphore]):
         semaphore.taken += claim.permits
         claim.since_ms = self._entry.time_ms
         put(self._held, claim.attachment.id, claim.request, claim)
+        if claim.path in self._witnesses:
+            self._witnesses[claim.path].on_grant(claim.attachment)
         self._entry.awaited_locks.granted(claim.path)
         return self.granted(claim.token)
 

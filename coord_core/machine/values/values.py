@@ -2,6 +2,9 @@
 
 The version is the index of the entry that wrote the value.  So a deleted and rewritten value never gets an old version again.
 Version 0 means that there is no value.  A value doesn't belong to a session: it stays when its writer ends.
+
+A *witness* is a value that also ends when another client gets a certain lock (`ValueSet.until_taken`).  So while it exists, nobody
+else has had that lock since the write.  If the cluster has lost writes, which may include a grant, earlier witnesses end too.
 """
 
 from collections.abc import Callable, Mapping
@@ -40,7 +43,7 @@ _DONE = Done()
 
 
 class Value(Named):
-    __slots__ = ("content", "timer", "version")
+    __slots__ = ("content", "timer", "version", "witnessed")
 
     kind: ClassVar[str] = "value"
 
@@ -50,6 +53,8 @@ class Value(Named):
         self.version = 0
         #: Set if the last write had a TTL.
         self.timer: Timer | None = None
+        #: The path of the lock whose witness this value is.  Empty: none.
+        self.witnessed = ""
 
 
 class ValueRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -61,7 +66,28 @@ class ValueRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     timer: TimerRow | None
 
 
-_decode = msgspec.msgpack.Decoder(list[ValueRow]).decode
+class WitnessRow(ValueRow, frozen=True, array_like=True, gc=False):
+    """A value that is a witness.  Exists from version 7 on."""
+
+    witnessed: str = ""
+
+
+class _Witness(msgspec.Struct):
+    """The entry of a value in `Context.witnesses`."""
+
+    values: Values
+    path: str
+
+    def on_grant(self, holder: Attachment) -> None:
+        folder = self.path.rpartition("/")[0]
+        if holder.detached is None or not holder.detached.name.startswith(f"{folder}/"):
+            self.end()
+
+    def end(self) -> None:
+        self.values.delete(ValueDelete(self.path))
+
+
+_decode = msgspec.msgpack.Decoder(list[WitnessRow]).decode
 
 #: The approximate size of a row, without path and content.
 _ROW_BYTES = 16
@@ -72,7 +98,7 @@ def ignore_end(path: str, has_expired: bool) -> None:
 
 
 class Values(WithoutHolders):
-    __slots__ = ("_bytes", "_count", "_entry", "_names", "_published", "_streams", "_timers", "on_value_ended")
+    __slots__ = ("_bytes", "_count", "_entry", "_names", "_published", "_streams", "_timers", "_witnesses", "on_value_ended")
 
     named = Value
 
@@ -81,6 +107,7 @@ class Values(WithoutHolders):
         self._names = context.names
         self._timers = context.timers
         self._streams = context.streams
+        self._witnesses = context.witnesses
         self._published = published
         self._count = 0
         # The total size of all values, in bytes.
@@ -107,6 +134,8 @@ class Values(WithoutHolders):
 
     def put(self, operation: ValueSet) -> ValueWritten | ValueConflict | Failed:
         failure = _check_set(operation)
+        if failure is None and operation.until_taken is not None:
+            failure = self._names.check(operation.until_taken)
         if failure is not None:
             return failure
         is_held = operation.unless_held != "" and self._names.is_held(operation.unless_held)
@@ -174,6 +203,11 @@ class Values(WithoutHolders):
             self._cancel_timer(value)
         if value.version:
             self.on_value_ended(operation.path, False)
+        self._stop_witnessing(value)
+        if operation.until_taken is not None:
+            if (earlier := self._witnesses.get(operation.until_taken.path)) is not None:
+                earlier.end()
+            self._start_witnessing(operation.path, value, operation.until_taken.path)
         value.content = operation.value
         value.version = self._entry.index
         if operation.ttl_ms is not None:
@@ -191,6 +225,7 @@ class Values(WithoutHolders):
         self.on_value_ended(path, True)
 
     def _remove_value(self, path: str, value: Value) -> None:
+        self._stop_witnessing(value)
         self._names.drop(path)
         self._count -= 1
         self._bytes -= len(value.content)
@@ -202,21 +237,46 @@ class Values(WithoutHolders):
             self._timers.cancel(value.timer)
             value.timer = None
 
+    # --- witnesses ----------------------------------------------------------------------------------------------------------------
+
+    def _start_witnessing(self, path: str, value: Value, witnessed: str) -> None:
+        value.witnessed = witnessed
+        self._witnesses[witnessed] = _Witness(self, path)
+
+    def _stop_witnessing(self, value: Value) -> None:
+        if value.witnessed:
+            del self._witnesses[value.witnessed]
+            value.witnessed = ""
+
+    def end_witnesses(self) -> None:
+        """Delete all witnesses.  This is too much work for an entry."""
+        for _, witness in sorted(self._witnesses.items()):
+            witness.end()
+
     # --- the `Resource` interface -------------------------------------------------------------------------------------------------
 
     def state(self) -> list[Any]:
-        return [(path, value.version, value.content, _timer_row(value)) for path, value in self.all()]
+        return [msgspec.structs.astuple(self.row(path, value)[0]) for path, value in self.all()]
+
+    def check(self) -> None:
+        witnesses = {value.witnessed: _Witness(self, path) for path, value in self.all() if value.witnessed}
+        assert self._witnesses == witnesses, "the table has exactly the values that are witnesses"
 
     def row(self, path: str, value: Value) -> tuple[ValueRow, int]:
-        return ValueRow(path, value.version, value.content, _timer_row(value)), _ROW_BYTES + len(path) + len(value.content)
+        size = _ROW_BYTES + len(path) + len(value.content)
+        if value.witnessed:
+            return WitnessRow(path, value.version, value.content, _timer_row(value), value.witnessed), size + len(value.witnessed)
+        return ValueRow(path, value.version, value.content, _timer_row(value)), size
 
     def restore(self, rows: msgspec.Raw) -> int:
-        found: list[ValueRow] = decode(_decode, rows)
+        found: list[WitnessRow] = decode(_decode, rows)
         for row in found:
             value = Value()
             value.content, value.version = row.content, row.version
             if row.timer is not None:
                 value.timer = self._timers.restore(row.timer, partial(self._on_expiry, row.path, value))
+            if row.witnessed:
+                self._start_witnessing(row.path, value, row.witnessed)
             self._names.restore(row.path, value)
             self._bytes += len(row.content)
         self._count += len(found)
@@ -243,6 +303,8 @@ class Values(WithoutHolders):
             return self._published.find(path) or ValueState(0, b"")
         if isinstance(value, Failed):
             return value
+        if value.witnessed and value.version <= self._entry.lost_writes.used_until:
+            return ValueState(0, b"")  # No entry can delete all witnesses at once, so this one stays until its TTL is over.
         return ValueState(value.version, value.content)
 
 

@@ -259,7 +259,7 @@ Moment clock clock_us wall_us
 LockRelease served
 ParkingSettle path done stalled
 AcquireAll called in_order
-ValueSet unless_exist
+ValueSet unless_exist until_taken
 TopicCommit token
 TopicRelease token
 PendingCall id task_id route message lock marker lot label expires reports_end

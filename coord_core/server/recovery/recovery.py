@@ -66,6 +66,7 @@ def recover(source: Place, target: Place, clock: Callable[[], float] = time.time
     with opened(source, target) as (storage, restored):
         machine, fresh = machine_of(restored)
         machine.access.credentials = RecordedCredentials()  # the new cluster's nodes may have another secret
+        machine.end_witnesses()
         end = end_of(restored)
         metadata = first_snapshot_metadata(end, clock())
         bootstrap = bootstrap_after(restored, metadata, name=MEMBER_NAME if isinstance(target, str) else name)
