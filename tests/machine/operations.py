@@ -184,7 +184,7 @@ def _value_set(it: Everything) -> GeneratedRequest:
     held = it.path("lock") if draw.random() < 0.2 else ""
     ttl_ms, expected = draw.choice((None, 10, 50)), draw.choice((None, None, None, 0))
     write = ValueSet(it.path("value"), draw.randbytes(2), ttl_ms, expected, held)
-    if draw.random() < 0.3:
+    if draw.random() < 0.25:
         granted = it.among(draw.choice((LockAcquire, SemaphoreAcquire, ReadWriteAcquire)), lambda granted: True)
         write = replace(write, until_taken=Fence(granted.operation.path, granted.answer.token))
     return it.anyone(), write

@@ -1,7 +1,8 @@
 """`SectionGuard`: lets a task of a section work only while its run has the lock.
 
 Airflow can start such a task when its run does not have the lock.  For example, a user clears only the failed tasks of the run, or
-the task starts after a long time.  Then the task first takes the lock for the run (`coord_airflow.runs.run_lock`).
+the task starts after a long time.  Then the task first takes the lock for the run (`coord_airflow.runs.run_lock`).  It
+fails instead if another client has had the lock since earlier tasks worked under it (`coord_airflow.runs.lapse`).
 
 While the task works, its `Watchdog` renews the lock, and stops the task if it is lost.  While it is deferred, its trigger does
 that.
@@ -29,6 +30,7 @@ from coord_airflow.holding import locks_of_task, name_of, presence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import before_deferral, is_a, next_method, run_around, run_first, start_again
 from coord_airflow.runs.deadlock import OtherLocks
+from coord_airflow.runs.lapse import LapseCheck, can_be_interrupted
 from coord_airflow.runs.lease import Lease, is_usable
 from coord_airflow.runs.run_lock import RunLock, RunLocks, retry_during_outage
 from coord_airflow.runs.shape import Section
@@ -66,6 +68,8 @@ class SectionGuard:
         self._sections = sections
         #: The leases of the locks and leaderships under which this task works.
         self._leases: dict[RunLock, Lease] = {}
+        #: For the locks that the task needs, except those that are shared with others.
+        self._lapse_checks: list[LapseCheck] = []
         #: Clients by connection id.  They hold the `presence` locks, which show that this process is running.
         self._clients: dict[str, Client] = {}
         #: The sessions whose `presence` lock this process holds.
@@ -94,6 +98,8 @@ class SectionGuard:
         run = RunLocks(context)
         needed = [lock for section in self._sections for lock in run.of(section) if lock.is_needed()]
         locks = [lock for lock in needed if not lock.is_leadership]
+        owners = filter(can_be_interrupted, dict.fromkeys(lock.owner for lock in locks))
+        self._lapse_checks = [LapseCheck(lock, context, self._get_client(lock.sensor.coord_conn_id)) for lock in owners]
         with handling_termination(_exit_on_signal):  # the task's `on_kill` expects no call before the task has started
             # Each iteration checks all locks, because the run may lose one while the task waits for another.
             while missing := self._find_missing_locks(needed):
@@ -153,6 +159,14 @@ class SectionGuard:
                 retry_during_outage(partial(lease.extend, client), self._slot)
             except LockLost:
                 return self._find_missing_locks(locks)
+        for each in self._lapse_checks:
+            retry_during_outage(each.check, self._slot)
+        held_by_owner = {lock.owner: held for lock, held in self._held_locks()}
+        try:
+            for each in self._lapse_checks:
+                retry_during_outage(partial(each.record_work, held_by_owner[each.lock]), self._slot)
+        except LockLost:
+            return self._find_missing_locks(locks)
         return []
 
     def _execution_timeout(self) -> timedelta | None:
@@ -189,8 +203,15 @@ class SectionGuard:
         task = self._ti.task
         sensor: HoldingSensor = lock.sensor
         what = f"{task.task_id} works only under {name_of(sensor._wanted())}, but its run does not have it"
+        checks = [each for each in self._lapse_checks if retry_during_outage(each.builds_on_earlier_work, self._slot)]
+
+        def require_no_other_holder() -> None:
+            for each in checks:
+                each.require_no_other_holder()
+
         # A human-in-the-loop task has done no work while it was deferred.
         if self._resumes_after_deferral and not is_a(type(task), "HITLOperator"):
+            retry_during_outage(require_no_other_holder, self._slot)  # Use up no retry if it would fail, too.
             raise LockLost(f"{what} any more: another run may have worked while this task was deferred")
         logger.info("::endgroup::")  # Airflow's web interface hides what a task logs before its code.
         logger.info("%s: taking it", what)
@@ -204,9 +225,12 @@ class SectionGuard:
         # same task.
         if task.max_active_tis_per_dag:
             sensor.deferrable = False
+        # Nor if the task has to fail as soon as another client gets the lock: a trigger would wait until that one has released it.
+        if any(each.lock is lock for each in checks):
+            sensor.deferrable = False
         others = OtherLocks((each for each in locks if each is not lock), sensor.coord_conn_id)
         slot = Slot(context, must_stay=self._resumes_after_deferral, is_brief=bool(sensor.deferrable))
-        wait = Wait(context, slot, others, lock, is_taker=False, had_turn=self._has_waited)
+        wait = Wait(context, slot, others, lock, is_taker=False, had_turn=self._has_waited, check=require_no_other_holder)
         try:
             held = sensor._obtain(lock.session(), self._since_s + min(limit_s, timeout_s), wait)
         except TaskDeferred as deferral:

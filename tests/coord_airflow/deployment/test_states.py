@@ -453,8 +453,8 @@ def test_paused_dag_takes_no_lock(api: Api, section: Section):
 
 @pytest.mark.slow
 @row("a user pauses the DAG between two tasks")
-@pytest.mark.parametrize("dag_id", ["brief", "kept"])
-def test_paused_run_keeps_the_lock_until_hold_expires_and_reacquires_it(api: Api, section: Section, dag_id: str):
+@pytest.mark.parametrize(("dag_id", "has_rival"), [("brief", True), ("kept", False)])
+def test_paused_run_loses_the_lock_after_hold_and_fails_after_a_rival(api: Api, section: Section, dag_id: str, has_rival: bool):
     """With a keeper, it takes some time longer to notice that no task works."""
     with section.gate("first"):
         run = api.run(dag_id, lock=section.path)
@@ -463,12 +463,16 @@ def test_paused_run_keeps_the_lock_until_hold_expires_and_reacquires_it(api: Api
     try:
         section.wait_for_step("first", "ends")
         assert section.lock.acquire(0) is None
-        assert section.lock.acquire(timeout=120)
-        api.pause(dag_id, False)
-        until(section.has_waiters, "the next task waits", timeout_s=120)
-        section.lock.release()
+        until(lambda: not section.lock.locked(), "the lock has lapsed", timeout_s=120)
+        if has_rival:
+            assert section.lock.acquire(timeout=120)
+            section.lock.release()
     finally:
         api.pause(dag_id, False)
+    if has_rival:
+        run.wait("failed")
+        assert section.recorded_steps() == ALL_STEPS[:2]
+        run.clear_tasks(only_failed=True)
     run.wait()
     assert section.recorded_steps() == ALL_STEPS
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ class Journal:
             *self._find_work_without_lock(entries),
             *self._find_overlaps(entries),
             *self._find_work_in_standby(entries, failed),
-            *self._find_unexpected_failures(failed),
+            *self._find_unexpected_failures([task_id for task_id in failed if not self._was_interrupted(entries, task_id)]),
         ]
         return list(dict.fromkeys(found))
 
@@ -76,6 +77,26 @@ class Journal:
             times = sum(entry["task_id"] == shape.after_sensor[0] for entry in begun)
             if times > 1 or not (times or failed):
                 yield f"A1: the run's work was done {times} times, and these tasks have failed: {failed}"
+
+    def _was_interrupted(self, entries: list[dict[str, Any]], task_id: str) -> bool:
+        """Return whether a task may have failed because another section has had the lock in the middle of its own.
+
+        A run gives its lock back early if a task depends on the past, or if a task that has taken the lock itself fails.
+        """
+        shape, name = self._shape, name_of(task_id)
+        if not shape.depends_on_past and not shape.failing:
+            return False
+        for section in (section for section in shape.tasks.get(name, ()) if (section.limit or 1) == 1):
+            users = [
+                (entry["run"], other.name, entry["item"] if other.is_mapped else -1, name_of(entry["task_id"]))
+                for entry in entries
+                for other in shape.tasks[name_of(entry["task_id"])]
+                if set(other.paths) & set(section.paths)
+            ]
+            for before, after in pairwise(users):
+                if before[1] == section.name and before[:3] != after[:3] and (*before[:3], name) not in users:
+                    return True
+        return False
 
     def _find_unexpected_failures(self, failed: list[str]) -> Iterator[str]:
         """Find unexpected failures: a provider that failed every task would satisfy all other guarantees."""

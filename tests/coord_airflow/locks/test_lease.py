@@ -347,11 +347,11 @@ def test_execution_timeout_covers_the_wait_for_the_lock(client: coord_core.Clien
     """The log also shows why the task waits, outside of the group that Airflow's web interface hides."""
 
     def take_away() -> None:
-        break_lock(client, "/orders")
-        until(lambda: blocker.acquire(1), "another program has the lock", timeout_s=60)
+        client.end_session(blocker.holders()[0].session, force=True)
+        until(lambda: blocker.acquire(1), "another program has the permits", timeout_s=60)
 
-    blocker = client.lock("/orders")
-    with DAG("timed", schedule=None) as dag, locked_section("/orders"):
+    blocker = client.semaphore("/orders", 2, permits=2)
+    with DAG("timed", schedule=None) as dag, locked_section("/orders", limit=2):
         task(take_away)() >> task(lambda: None, task_id="load", execution_timeout=timedelta(seconds=2))()
     with caplog.at_level("INFO", "coord_airflow"):
         assert run(dag).states["load"] == "failed"

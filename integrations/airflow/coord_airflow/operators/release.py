@@ -1,5 +1,6 @@
 """`ReleaseOperator`: base class of the operators that release the lock or permits of a section."""
 
+import contextlib
 import time
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -8,8 +9,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from airflow.sdk import Context
 
-from coord_airflow.holding import handle_of, name_of
+from coord_airflow.holding import handle_of, holder_of, name_of
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.runs.lapse import forget_work
 from coord_airflow.runs.lease import is_end_remembered, remember_end
 from coord_airflow.runs.run_lock import RunLocks, retry_during_outage
 from coord_airflow.runs.shape import is_looped
@@ -18,7 +20,7 @@ from coord_airflow.runs.states import ENDED, States
 from coord_airflow.section_end import SectionEnd
 from coord_airflow.session import QUARANTINE_S, Seconds, output
 from coord_airflow.templates import template
-from coord_core.errors import LockLost
+from coord_core.errors import CoordError, LockLost
 
 if TYPE_CHECKING:
     from coord_core import Client
@@ -59,6 +61,17 @@ class ReleaseOperator(SectionEnd):
             if not states or not all(self.dag.task_dict[name].inherits_from_empty_operator for name in worked):
                 raise
             self.log.info("no task has worked under %s, and it is free already", name_of(self.held))
+        finally:
+            self._forget_work(states)
+
+    def _forget_work(self, states: States) -> None:
+        """Delete the section's records in the cluster, unless a task may still need them.  Then the end of the run does that."""
+        later = self.get_flat_relative_ids() if states else set()
+        if not states or any(section.members & later for section in self._own_sections()):
+            return
+        if all(state in ENDED for state in states.values()):
+            with contextlib.suppress(CoordError), CoordHook(self.held["coord_conn_id"]).open() as client:
+                forget_work(client, self.held)
 
     def _wait_for_tasks_under_lock(self, context: Context) -> States:
         """Wait until the tasks of the section have ended, or the lock is lost.  Return their states.
@@ -87,7 +100,9 @@ class ReleaseOperator(SectionEnd):
     def _end(self, client: Client, quarantine: float) -> None:
         token = self.held["token"]
         handle = handle_of(client, self.held)
-        grant = handle.acquire(timeout=0)
+        # Do not take a lock that the run has lost: the section of another run would count that as an interruption.
+        holder = holder_of(client, self.held)
+        grant = handle.acquire(timeout=0) if holder is not None and holder.token == token else None
         if grant is not None and grant.token == token:
             remember_end(client, self.held)
             self._release(client, handle, quarantine)

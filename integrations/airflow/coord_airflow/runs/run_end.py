@@ -19,6 +19,7 @@ from coord_airflow.holding import CLAIM, HELD, WAITS, handle_of, name_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import decode_xcom, stored_xcoms
 from coord_airflow.leader_check import record_outcome
+from coord_airflow.runs.lapse import forget_work
 from coord_airflow.runs.lease import end_leases, is_end_remembered, remember_end
 from coord_airflow.runs.mark import MARK, Mark
 from coord_airflow.session import QUARANTINE_S, TaskSession, is_foreign
@@ -90,6 +91,8 @@ def _release_or_leave_queue(held: Mapping[str, Any]) -> None:
     hook, session, waits = CoordHook(held["coord_conn_id"]), TaskSession(**held["session"]), not _is_granted(held)
     with hook.open() as observer:
         if not waits:
+            if "token" in held:
+                forget_work(observer, held)
             # Permits and leaderships that are released already become free after a safety delay.
             if not _is_held(observer, held) or ("lock" not in held and is_end_remembered(observer, held)):
                 return None

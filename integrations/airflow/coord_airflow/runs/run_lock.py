@@ -236,10 +236,10 @@ class RunLock:
             slot.leave()
         self.publish(held)
 
-    def has_worked(self) -> bool:
-        """Return whether another task of the section has done its work."""
+    def has_worked(self, *, also_failed: bool = False) -> bool:
+        """Return whether another task of the section has done its work, or a part of it."""
         tasks = {task.task_id for task in self.section.tasks() if not task.inherits_from_empty_operator}
-        return "success" in self.other_states(tasks).values()
+        return any(state == "success" or (also_failed and state == "failed") for state in self.other_states(tasks).values())
 
     def is_retaken(self, held: Mapping[str, Any]) -> bool:
         """Return whether a task other than the taker has acquired this lock."""

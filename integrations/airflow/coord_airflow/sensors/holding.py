@@ -72,6 +72,8 @@ class Wait:
     is_taker: bool = True
     #: Whether the trigger got the lock, but no worker continued the task in time.
     had_turn: bool = False
+    #: Called before, during and after the wait.  If it raises, the task leaves the queue, and gives back what it has got.
+    check: Callable[[], None] = lambda: None
 
     def publish(self, held: dict[str, Any]) -> None:
         """Store the lock in Airflow's database."""
@@ -259,6 +261,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                     logger.info("%s has taken %s, with token %d", held["session"]["label"], name_of(held), held["token"])
                     wait.publish(held)
                     return held
+        wait.check()
         self._report_holder(self._handle(client), session)
         if self._will_defer and self._has_turn and self._is_in_queue(client, session):
             client.hand_off(self.ttl)  # The next trigger goes on waiting.  A try without a timeout would leave the queue.
@@ -340,6 +343,7 @@ class HoldingSensor(HoldLimit, Interruptible):
             self._wait.others.check(client, self._wanted())
         if grant is None:
             return None
+        self._wait.check()
         if self._wait.slot.can_leave:
             self._require_unpaused_dag()
         self._outlast_cleared_tasks()
@@ -352,6 +356,7 @@ class HoldingSensor(HoldLimit, Interruptible):
         while not futures.wait([acquiring], _RETRY_DELAY_S).done:
             ahead = 1
             with contextlib.suppress(RetryableError, OutcomeUnknown):  # `acquire` keeps waiting during an outage
+                self._wait.check()
                 if time.monotonic() >= checked_s + _DEADLOCK_CHECK_INTERVAL_S:
                     checked_s = time.monotonic()
                     self._wait.others.check(client, self._wanted())
