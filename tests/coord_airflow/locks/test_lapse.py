@@ -66,13 +66,14 @@ def story(client: coord_core.Client) -> Story:
 
 @pytest.fixture
 def clear(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Clear tasks as a user does, after the running task.  At the end of a task, `dag.test()` overwrites the run's row."""
+    """Clear tasks as a user does, when the running task has ended."""
     task_ids: set[str] = set()
     update_state = DagRun.update_state
 
     def clear_and_update(run: DagRun, *, session: Any, **options: Any) -> Any:
         clear_task_instances([ti for ti in run.get_task_instances(session=session) if ti.task_id in task_ids], session)
         task_ids.clear()
+        run.clear_number = session.get(DagRun, run.id).clear_number  # `dag.test()` would write its own copy back
         return update_state(run, session=session, **options)
 
     monkeypatch.setattr(DagRun, "update_state", clear_and_update)
