@@ -45,9 +45,7 @@ def current_task_context() -> Any:
 
 
 @contextlib.contextmanager
-def sharing_locks(
-    context: Any, locks: Iterable[tuple[str, str]], takers: Iterable[Any], file: Path | None = None
-) -> Iterator[None]:
+def sharing_locks(context: Any, locks: Iterable[tuple[str, str]], takers: Iterable[Any], file: Path | None) -> Iterator[None]:
     """Show the section's locks to the task's child processes.
 
     `locks`: as `locks_of_task`.  `takers`: the tasks that took them.  `file`: `Watchdog.note`.

@@ -115,10 +115,11 @@ class SectionGuard:
         if (limit := self._execution_timeout()) and self._since_s is not None:
             self._ti.task.execution_timeout = limit - timedelta(seconds=time.time() - self._since_s)
         locks_of_task.update((held["coord_conn_id"], held.get("lock", "").strip("/")) for _, held in self._held_locks())
-        if locks:
-            self._exit_stack.enter_context(sharing_locks(context, locks_of_task, [lock.section.begin for lock in locks]))
         if self._leases:
             self._watchdog = Watchdog(self._ti.task_id, [*self._leases.values()], owns_process=not is_dag_test(context["dag_run"]))
+            if locks:
+                takers = [lock.section.begin for lock in locks]
+                self._exit_stack.enter_context(sharing_locks(context, locks_of_task, takers, self._watchdog.note))
 
     def leave(self) -> None:
         """Keep or release the locks at the end of the task's process."""
