@@ -9,6 +9,8 @@ So each task renders the path, and reads the name of the session that holds it:
 
     /airflow/HASH/TAKER/TASK      HASH: of the deployment, the run and the path.  TASK: stands for the task that has waited.
 
+TASK starts with the run's `start_id` and a hyphen, so that a twin's lock does not count.  Stored names of 0.9.0 have none.
+
 The taker's id keeps two sections of one run with the same path apart.  `/airflow/HASH/TAKER` is also a lock, the *turn*: its holder
 is the only task that waits for the section's lock.  A second one would wait for its own run.
 
@@ -30,7 +32,7 @@ from coord_airflow.runs.lease import Lease, is_usable
 from coord_airflow.runs.shape import Section, is_held_by_run, is_in, is_looped, mapped_group, sections, takes
 from coord_airflow.runs.slots import Slot, waiting_since
 from coord_airflow.runs.states import ENDED, States, blocked_by_past, count, states_beside, states_of
-from coord_airflow.session import TaskSession, deployment_name, for_iteration, hashed_path, label_of
+from coord_airflow.session import TaskSession, deployment_name, for_iteration, hashed_path, label_of, start_id
 from coord_core.errors import LeadershipLost, LockLost, LostError, OutcomeUnknown, RetryableError
 from coord_core.text import escape_log
 
@@ -107,6 +109,8 @@ class RunLock:
         """Return the session in which the running task waits for the lock."""
         ti, owner = self._ti, self.owner
         task = for_iteration(hashed_path(ti.task_id, ti.map_index, self._name), ti)[-12:]
+        if start := start_id(self._context):
+            task = f"{start}-{task}"
         return TaskSession(f"{owner._folder()}/{owner._name}/{task}", ti.try_number, str(ti.id), label_of(ti))
 
     @cached_property
@@ -127,6 +131,8 @@ class RunLock:
 
     def _is_for_section(self, client: Client, session: TaskSession, number: int) -> bool:
         if session.name.startswith(self._folder()):
+            if self._is_of_twin(session):
+                return False
             turn = client.lock(turn_path(session)).holder()
             if turn is not None and turn.session == number:
                 return False  # Its task has yet to accept the lock, and may give it back.
@@ -146,6 +152,13 @@ class RunLock:
         taker = self._taker.dag.task_dict.get(task_id)
         other = self._run.get(taker, index) if taker and takes(taker) == takes(self._taker) else None
         return other is None or other.owner is self or (other.wanted is not None and other._folder() != self._folder())
+
+    def _is_of_twin(self, session: TaskSession) -> bool:
+        start = session.name.rpartition("/")[2].rpartition("-")[0]
+        if start in ("", start_id(self._context)):
+            return False
+        # A run that a user sets to queued gets another `start_id`, and still has its lock.
+        return not self.output or self.output.get("session", {}).get("name") != session.name
 
     def _folder(self) -> str:
         return hashed_path(deployment_name(), self._ti.dag_id, self._ti.run_id, takes(self._taker), name_of(self.sensor._wanted()))
