@@ -20,6 +20,7 @@ from coord_airflow.holding import presence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.lease import end_leases
 from coord_airflow.runs.shape import Section, sections
+from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import States, states_beside
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, duration, is_foreign
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superseded
@@ -38,11 +39,16 @@ class SectionEnd(BaseOperator):
 
     #: The kind of resource that the operator releases: "lock", "semaphore" or "election".
     _releases: ClassVar[str]
+    _slot = Slot({})
 
     def __init__(self, *, quarantine: Seconds = QUARANTINE_S, **kwargs: Any) -> None:
         # If the DAG's `default_args` turned these on, one failed release would keep all later runs from releasing their locks.
         super().__init__(**{"depends_on_past": False, "wait_for_downstream": False, **kwargs})
         self.quarantine = duration("quarantine", quarantine)
+
+    def pre_execute(self, context: Context) -> None:
+        super().pre_execute(context)
+        self._slot = Slot(context, must_stay=self.execution_timeout is not None)  # A reschedule would start that time again.
 
     @abstractmethod
     def _end(self, client: Client, quarantine: float) -> None:
@@ -90,6 +96,8 @@ class SectionEnd(BaseOperator):
                 if not is_patient:
                     raise
                 self.log.warning("%s; trying again", error)
+                if self._slot.is_due():
+                    self._slot.leave(self._slot.reschedule_count)
             time.sleep(_RETRY_DELAY_S)
 
     def _quarantine_s(self, observer: Client, began: Mapping[str, Any], states: States) -> float:

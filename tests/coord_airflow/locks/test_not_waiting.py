@@ -2,11 +2,14 @@
 
 import json
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from airflow.sdk import BaseSensorOperator
-from airflow.sdk.exceptions import AirflowSensorTimeout, AirflowSkipException
+from airflow.sdk.exceptions import AirflowRescheduleException, AirflowSensorTimeout, AirflowSkipException
+from coord_airflow.operators.leader import ResignOperator
+from coord_airflow.operators.lock import ReleaseLockOperator
 from coord_airflow.sensors.leader import LeaderSensor
 from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.sensors.topic import TopicSensor
@@ -71,6 +74,21 @@ def test_task_is_not_skipped_because_the_cluster_does_not_answer(unused_address:
     monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(nowhere))
     with pytest.raises(AirflowSensorTimeout):
         LockSensor(task_id="lock", lock="/orders", on_busy="skip", timeout=0.5).execute(task_context())
+
+
+@pytest.mark.parametrize("kind", ["lock", "election"])
+def test_end_of_a_section_leaves_its_slot_while_the_cluster_does_not_answer(unused_address, monkeypatch, kind):
+    nowhere = {"conn_type": "coord", "host": unused_address, "extra": {"timeout": "100ms"}}
+    monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(nowhere))
+    monkeypatch.setattr("coord_airflow.runs.slots._SLOT_WAIT_IF_NEXT_S", 0)
+    monkeypatch.setattr("coord_airflow.section_end._RETRY_DELAY_S", None)  # Waiting in the slot raises `TypeError`.
+    session = {"name": "/airflow/a", "attempt": 1, "instance": "a"}
+    began = {kind: "/orders", "token": 1, "epoch": 1, "session": session, "coord_conn_id": "coord_default"}
+    end = ReleaseLockOperator(task_id="end", held=began) if kind == "lock" else ResignOperator(task_id="end", leads=began)
+    context = task_context() | {"dag_run": SimpleNamespace()}
+    end.pre_execute(context)
+    with pytest.raises(AirflowRescheduleException):
+        end.execute(context)
 
 
 def test_invalid_on_busy_is_refused_when_the_dag_is_parsed():
