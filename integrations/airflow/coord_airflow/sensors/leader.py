@@ -344,7 +344,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         )
 
     def _create_mark(self, context: Context, check: LeaderCheck) -> Mark | None:
-        if self.scope != "deployment" or not needs_mark(self._context_dag, self._dag_run):
+        if self.scope != "deployment" or self._dag_run is None or not needs_mark(self._context_dag, self._dag_run):
             return None
         return Mark(self.coord_conn_id, check.election, check.claimant, label_of(context["ti"]))
 
