@@ -8,10 +8,13 @@ from typing import Any
 
 import pendulum
 import pytest
+from airflow.sdk import DAG, task
 from airflow.sdk.exceptions import AirflowFailException, TaskDeferred
 from coord_airflow.holding import CLAIM
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.leader_check import CLAIMS, has_lost_claim
+from coord_airflow.runs.run_lock import RunLocks
+from coord_airflow.sections import locked_section
 from coord_airflow.sensors.lock import LockSensor
 
 import coord_core
@@ -64,6 +67,21 @@ def test_twin_does_not_get_a_lock_without_a_section(client: coord_core.Client):
     assert sensor.poke(context(FIRST))
     assert not sensor.poke(context(TWIN))
     assert sensor.poke(context(FIRST))
+
+
+@pytest.mark.more
+def test_section_fails_if_the_twin_has_held_its_lapsed_lock(client: coord_core.Client, run: Any):
+    def let_twin_hold(context: Any, _result: Any) -> None:
+        client.end_session(client.lock("/orders").holder().session, force=True)
+        twin = RunLocks({**context, "dag_run": context["dag_run"].model_copy(update={"start_date": TWIN})})
+        session = twin.get(dag.task_dict["lock"], -1).session()
+        with CoordHook().open(label=session.label, detached=session.detached()) as other:
+            other.lock("/orders").acquire()
+
+    with DAG("lapsed_twin", schedule=None) as dag, locked_section("/orders", retries=0):
+        task(lambda: None, task_id="stage", post_execute=let_twin_hold)() >> task(lambda: None, task_id="publish")()
+    states = run(dag).states
+    assert (states["stage"], states["publish"]) == ("success", "failed")
 
 
 def test_run_keeps_its_lock_if_airflow_starts_it_again(client: coord_core.Client):

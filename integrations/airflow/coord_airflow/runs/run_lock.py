@@ -7,11 +7,11 @@ The task `lock` (the *taker*) takes it for the run.  If the run does not have it
 Rule: only the cluster says what a run has.  Airflow's database may be a copy, and a deploy can give a taker's id to another lock.
 So each task renders the path, and reads the name of the session that holds it:
 
-    /airflow/HASH/TAKER/TASK      HASH: of the deployment, the run and the path.  TASK: stands for the task that has waited.
+    /airflow/HASH/TAKER/START/TASK    HASH: of the deployment, the run and the path.  TASK: stands for the task that has waited.
 
-TASK starts with the run's `start_id` and a hyphen, so that a twin's lock does not count.  Stored names of 0.9.0 have none.
+START is the run's `start_id`, so that a twin's lock does not count.  Stored names of 0.9.0 have no such part.
 
-The taker's id keeps two sections of one run with the same path apart.  `/airflow/HASH/TAKER` is also a lock, the *turn*: its holder
+The taker's id keeps two sections of one run with the same path apart.  The path up to START is also a lock, the *turn*: its holder
 is the only task that waits for the section's lock.  A second one would wait for its own run.
 
 In a task loop, only TASK depends on the iteration.  So an iteration goes on under a lock that an earlier one has not released yet.
@@ -110,7 +110,7 @@ class RunLock:
         ti, owner = self._ti, self.owner
         task = for_iteration(hashed_path(ti.task_id, ti.map_index, self._name), ti)[-12:]
         if start := start_id(self._context):
-            task = f"{start}-{task}"
+            task = f"{start}/{task}"
         return TaskSession(f"{owner._folder()}/{owner._name}/{task}", ti.try_number, str(ti.id), label_of(ti))
 
     @cached_property
@@ -154,7 +154,7 @@ class RunLock:
         return other is None or other.owner is self or (other.wanted is not None and other._folder() != self._folder())
 
     def _is_of_twin(self, session: TaskSession) -> bool:
-        start = session.name.rpartition("/")[2].rpartition("-")[0]
+        start = "".join(session.name.split("/")[4:-1])
         if start in ("", start_id(self._context)):
             return False
         # A run that a user sets to queued gets another `start_id`, and still has its lock.
