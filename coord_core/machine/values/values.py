@@ -79,8 +79,7 @@ class _Witness(msgspec.Struct):
     path: str
 
     def on_grant(self, holder: Attachment) -> None:
-        folder = self.path.rpartition("/")[0]
-        if holder.detached is None or not holder.detached.name.startswith(f"{folder}/"):
+        if holder.detached is None or not holder.detached.name.startswith(self.path):
             self.end()
 
     def end(self) -> None:
