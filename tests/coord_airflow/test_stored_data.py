@@ -33,6 +33,7 @@ SECTION = {"order": "2026", "had_turn": True, "agreement_lock": "/airflow/turn"}
 QUESTION = {"election": "/leader", "member": "eu", "stands": False, "patient": True, "min_remaining": 30.0}
 QUESTION |= {"claim": "/airflow/claims/day", "claimant": '["eu", "d", "r"]'}
 TIMES = {"scheduled_at": 1.0, "requested_at": 2.0, "is_backfill": True}
+REPEATS = {"is_only_run": True, "clear_number": 1}
 LEADER = {**CONNECTION, "question": QUESTION, "outlasts": False, "deadline": 1.0}
 MARK = {**CONNECTION, "election": "/leader", "claimant": '["eu", "d", "r"]', "label": "eu: d.leads r", "latest_due": 1.0}
 TOPIC = {**CONNECTION, "topic": "/loaded", "start": 7, "group": None, "key": None, "contains": None, "deadline": 1.0}
@@ -53,6 +54,7 @@ STORED_TRIGGERS = [
     ("0.1.0", "leader.CandidateTrigger", IN_SESSION | {"election": "/leader", "shared": True}, GOT_IT),
     ("0.1.0", "leader.LeaderTrigger", LEADER, {"deadline": 1.0}),
     ("0.6.0", "leader.LeaderTrigger", LEADER | {"question": QUESTION | TIMES}, {"deadline": 1.0}),
+    ("0.10.0", "leader.LeaderTrigger", LEADER | {"question": QUESTION | TIMES | REPEATS}, {"deadline": 1.0}),
     ("0.10.0", "leader.MarkTrigger", {"mark": MARK, "holder": "[]", "outlasts": True, "deadline": 1.0}, {"deadline": 1.0}),
     ("0.1.0", "topic.TopicTrigger", TOPIC, {"deadline": 1.0, "offset": 7, "number": 0}),
     ("0.2.0", "topic.TopicTrigger", TOPIC | {"number": 1}, {"deadline": 1.0, "offset": 7, "number": 1}),

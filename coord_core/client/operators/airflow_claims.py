@@ -24,7 +24,10 @@ ENDED = "/airflow/ended/"
 _FREED = "/airflow/freed/"
 #: Maximum length of such a list.  An interval that has dropped out counts as one that no run has claimed.
 _FREED_MAX = 100
-_FREED_TTL_S = 90 * 86_400.0
+#: Below this path, each DAG has a JSON list of the scheduled runs that their sensors have failed last.
+_REFUSED = "/airflow/refused/"
+_REFUSED_MAX = 100
+_LIST_TTL_S = 90 * 86_400.0
 #: Below this path, each DAG has a JSON object: for each deployment, the Unix time at which its latest claimed interval was due.
 _PROGRESS = "/airflow/progress/"
 #: Maximum number of claims that `later_intervals` reads.
@@ -116,18 +119,17 @@ async def free_claim(client: Any, name: str) -> Claim | None:
         return None
     # This comes after the deletion, which makes room in a cluster that has all the values it can have.
     if parts := _INTERVAL.fullmatch(name):
-        await _record_freed(client, parts["dag_id"], parts["interval"])
+        await _append(client.value(_FREED + parts["dag_id"]), parts["interval"], _FREED_MAX)
     await client.value(ENDED + name).delete()
     return claim_of(name, found.value)
 
 
-async def _record_freed(client: Any, dag_id: str, interval: str) -> None:
-    value = client.value(_FREED + dag_id)
+async def _append(value: Any, entry: Any, length_max: int) -> None:
     while True:
         found = await value.get()
-        version, freed = (0, []) if found is None else (found.version, json.loads(found.value))
-        freed.append(interval)
-        if await value.compare_and_set(version, json.dumps(freed[-_FREED_MAX:]).encode(), _FREED_TTL_S):
+        version, entries = (0, []) if found is None else (found.version, json.loads(found.value))
+        entries.append(entry)
+        if await value.compare_and_set(version, json.dumps(entries[-length_max:]).encode(), _LIST_TTL_S):
             return
 
 
@@ -136,6 +138,19 @@ async def was_freed(client: Any, name: str) -> bool:
     dag_id, _, interval = name.partition("/")
     found = await client.value(_FREED + dag_id).get()
     return found is not None and interval in json.loads(found.value)
+
+
+async def record_refusal(client: Any, claimant: str, clear_number: int) -> None:
+    """Record that a sensor has failed a run that was cleared `clear_number` times.  Raises the errors of every write."""
+    deployment, dag_id, run_id = json.loads(claimant)
+    await _append(client.value(_REFUSED + dag_id), [deployment, run_id, clear_number], _REFUSED_MAX)
+
+
+async def was_refused(client: Any, claimant: str, clear_number: int) -> bool:
+    """Return whether `record_refusal` has these arguments among the DAG's last ones.  Raises `Unavailable`."""
+    deployment, dag_id, run_id = json.loads(claimant)
+    found = await client.value(_REFUSED + dag_id).get()
+    return found is not None and [deployment, run_id, clear_number] in json.loads(found.value)
 
 
 async def record_start(

@@ -53,7 +53,7 @@ def claim_name(claim: str | bool, dag: Any, run: Any) -> str | None:
     timetable = _timetable(dag)
     kind = type(timetable)
     if is_a(kind, "ContinuousTimetable"):
-        logger.warning("a claim does not protect a @continuous DAG: after a take-over, data intervals can overlap")
+        logger.warning("a @continuous DAG has no claims: after a takeover, its data intervals can overlap the former leader's")
         return claim if isinstance(claim, str) else None
     due: datetime = run.run_after.astimezone(UTC)
     if isinstance(claim, str):

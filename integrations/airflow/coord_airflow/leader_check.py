@@ -10,6 +10,7 @@ Rule: a takeover runs no interval that the former leader has left behind, and sk
 a run fails, and a user decides.
 """
 
+import contextlib
 import json
 import shlex
 import time
@@ -18,6 +19,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.twins import RunStart, is_stamp_of_twin, stamp_of
+from coord_core.errors import LimitExceeded
 
 if TYPE_CHECKING:
     from coord_core import AsyncClient, Client
@@ -45,7 +47,7 @@ class MustNotRun:
     fails: bool = False
     #: Whether the run that has the claim has yet to end.
     is_pending: bool = False
-    #: Whether this run asks a standby for finished work.  It may be a late copy of the request that the leader has got.
+    #: Whether this run asks for work that another deployment has finished.
     is_repeat: bool = False
     #: False if the other run is of this deployment, is a candidate itself, or is this run in a copied database.
     is_left_to_other_deployment: bool = True
@@ -79,6 +81,10 @@ class LeaderCheck:
     #: The Unix time at which a person or a DAG has asked for an unscheduled run.
     requested_at: float | None = None
     is_backfill: bool = False
+    #: Whether other deployments may not have got this request.
+    is_only_run: bool = False
+    #: How often a user has cleared a scheduled run.
+    clear_number: int = 0
     #: Only the sensor has this.  A trigger takes a twin's claim for its own, and the sensor refuses it after the trigger's event.
     start: RunStart = field(default_factory=RunStart)
 
@@ -260,7 +266,29 @@ class LeaderCheck:
             return await self._without_outcome(client, taken, report)
         if self.requested_at is not None and self._asks_for_same_run(value):
             return await self._check_request(client, self.requested_at, taken, report)
+        if self.clear_number and taken.is_left_to_other_deployment:
+            return await self._check_cleared_run(client, taken, report)
         return taken
+
+    async def _check_cleared_run(self, client: AsyncClient, taken: MustNotRun, report: Callable[[str], None]) -> MustNotRun | None:
+        """Fail a run that was cleared in the leader to do the work again.  Skip one that had failed before the work was done."""
+        from coord_core.client.operators.airflow_claims import was_refused
+
+        if await was_refused(client, self.claimant, self.clear_number - 1):
+            return taken
+        leader, is_ours = await self._read_leader(client, report)
+        if not is_ours:
+            return None if leader is None else taken
+        why = f"this run was cleared to do work again, but {taken.why}.  Otherwise, mark this run as a success"
+        return MustNotRun(why, is_claimed=True, fails=True, is_repeat=True)
+
+    async def record_refusal(self, client: AsyncClient, answer: MustNotRun) -> None:
+        """Record the failure of a scheduled run, so that its next clear does not count as a request to repeat the work."""
+        from coord_core.client.operators.airflow_claims import record_refusal
+
+        if answer.fails and not answer.is_repeat:
+            with contextlib.suppress(LimitExceeded):  # The cleared run then fails again, and says what to do.
+                await record_refusal(client, self.claimant, self.clear_number)
 
     def _asks_for_same_run(self, value: bytes) -> bool:
         """Return whether this run would repeat that of the claim.  If not, they share a template, which is meant to skip one."""
@@ -291,7 +319,13 @@ class LeaderCheck:
         if is_from_before_election and ended is None:
             return taken  # Without a record of the end, the takeover stands for it.
         if not is_from_before_election and not is_ours:
-            return replace(taken, is_repeat=True)
+            if ended is None or not self.is_only_run:  # It may be a late copy of the request that the leader has got.
+                return replace(taken, is_repeat=True)
+            why = f"{taken.why}.  This run asks for that work again, but {leader.owner.label} leads {self.election}"
+            if not self.patient:
+                return MustNotRun(why, is_repeat=True)
+            report(f"{why}; waiting")
+            return None
         # This deployment leads, or may have led when it got the request.
         why = f"this run was started or cleared to do work again, but {taken.why}.  Otherwise, mark this run as a success"
         return MustNotRun(why, is_claimed=True, fails=True)

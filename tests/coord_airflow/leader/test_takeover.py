@@ -151,7 +151,7 @@ def test_repeated_request_fails_in_the_new_leader_until_the_claim_is_freed(
     again = Requested("us", second_id, kind, **options)
     claim = client.value(f"/airflow/claims/{again.sensor.claim}")
     before = claim.get()
-    assert again.check() == "skips"
+    assert again.check() == ("skips" if "unscheduled_timeout" in options else "fails")
     eu.resign()
     assert again.check() == "fails"
     assert f"coord airflow-claims free {again.sensor.claim}" in again.why

@@ -90,9 +90,9 @@ class LeaderSensor(HoldLimit, Interruptible):
     claims.  The first DAG run that passes owns the interval for `claim_ttl` seconds, in all deployments: by default for 90 days,
     or less if the DAG runs often.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
     In another deployment, a run waits for the owner's end, and fails if the owner has failed or if this deployment takes over.
-    A backfill or a trigger that repeats a run of the former leader fails.  With True and without `catchup`, so does an unclaimed
-    interval after another deployment has run a later one.  A run fails instead of following another deployment's claim or
-    agent if it has an asset event of a topic watcher with an `election`, or of a task that has passed its sensor here.
+    A backfill, a trigger or a clear that repeats a run of the former leader fails.  With True and without `catchup`, so does an
+    unclaimed interval after another deployment has run a later one.  A run fails instead of following another deployment's claim
+    or agent if it has an asset event of a topic watcher with an `election`, or of a task that has passed its sensor here.
 
     `unscheduled_timeout`: seconds after which a run that no timetable has started fails in a standby, because the leader may not
     have that run.  None: all deployments have such runs, so treat them as scheduled ones.  A run that was started by a task that
@@ -340,8 +340,13 @@ class LeaderSensor(HoldLimit, Interruptible):
             scheduled_at=self._scheduled_at,
             requested_at=self._requested_at,
             is_backfill=self._requested_at is not None and self._dag_run.run_type == "backfill",
+            is_only_run=self._is_only_run,
+            clear_number=self._dag_run.clear_number if self._is_scheduled_claim() else 0,
             start=RunStart.of(context, self.claim_ttl),
         )
+
+    def _is_scheduled_claim(self) -> bool:
+        return self.scope == "deployment" and self._dag_run is not None and bool(self.claim) and not self._is_unscheduled
 
     def _create_mark(self, context: Context, check: LeaderCheck) -> Mark | None:
         if self.scope != "deployment" or self._dag_run is None or not needs_mark(self._context_dag, self._dag_run):
@@ -487,6 +492,8 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Return the epoch in which the run continues, `MustNotRun`, or None to check again later."""
         answer = await self._resolve_epoch(client, check, claims=claims)
         if isinstance(answer, MustNotRun) and answer.is_left_to_other_deployment:
+            if self._is_scheduled_claim():
+                await check.record_refusal(client, answer)
             return replace(answer, has_local_events=await self._has_local_events(client, check))
         return answer
 
@@ -509,7 +516,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             epoch: int | None = answer.epoch
         elif answer is not None and answer.is_repeat:
             # If a task of this deployment has asked for the run, the leader has no such request.
-            return replace(answer, fails=await self._epoch_of_triggering_task(client, check) is not None)
+            return replace(answer, fails=answer.fails or await self._epoch_of_triggering_task(client, check) is not None)
         elif check.stands or (answer is not None and answer.is_claimed):
             return answer
         else:
