@@ -111,6 +111,15 @@ class Segments:
             self.bytes -= segments.popleft().bytes
         return len(segments) != before
 
+    def may_trim_by_age(self, time_ms: int) -> bool:
+        """Return False if `trim` reaches no segment that is too old.  After `restart_age`, one can follow a younger segment."""
+        age_ms = self.retention.age_ms
+        if age_ms is None or not self._segments:
+            return False
+        if not self._exceeds_retention(self._segments[0], self.retention, time_ms, None):
+            return False
+        return any(segment.last_ms + age_ms <= time_ms for segment in self._segments)
+
     def cut(self) -> bool:
         """After `trim`: delete the oldest records of a large segment that exceeds the retention.  Return whether there were any.
 

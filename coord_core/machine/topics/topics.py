@@ -432,8 +432,7 @@ class Topics:
         """Return the offset from which the age limit must spare the records.  None: it need not spare any."""
         if not topic.groups or not self._keeps_unread(topic):
             return None
-        due_ms = topic.kept.expires_at_ms()
-        if due_ms is None or due_ms > self._entry.time_ms:
+        if not topic.kept.may_trim_by_age(self._entry.time_ms):
             return None
         return min(group.committed or 0 for group in topic.groups.values())
 

@@ -87,6 +87,22 @@ def test_default_age_does_not_start_again_for_messages_that_a_seek_skips():
     assert info(log).earliest == 2
 
 
+@pytest.mark.parametrize("retention", [Retention(records=3), Retention(3_500)], ids=["records", "bytes"])
+def test_limit_that_deletes_a_recently_read_message_leaves_the_old_unread_ones(retention):
+    log = Log(version=7)
+    process = log.open()
+    process.call(TopicCreate("/t", retention))
+    for _ in range(3):
+        process.call(TopicPublish("/t", bytes(1_000)))
+    process.call(TopicCommit("/t", "g", 0))
+    log.wait(30 * DAY_MS)
+    process.call(TopicCommit("/t", "g", 1))
+    process.call(TopicPublish("/t", bytes(1_000)))
+    assert (info(log).earliest, info(log).keeps_unread) == (1, True)
+    log.wait(30 * DAY_MS)
+    assert info(log).earliest == 1
+
+
 def test_chosen_age_does_not_start_again():
     log, process = unread_topic(TopicCreate("/t", chooses_age=True))
     process.call(TopicCommit("/t", "g", 3))
