@@ -101,11 +101,10 @@ class ProgramGuard(GuardHandle):
             self._variable = next(name for n in range(sys.maxsize) if not os.environ.get(name := f"{_MARK_PREFIX}{n}"))
             os.environ[self._variable] = "starting"
         try:
-            with theirs, tempfile.TemporaryFile(buffering=0) as memory:
-                memory.write(bytes(mmap.PAGESIZE))
+            with theirs, _nameless_file() as memory, _nameless_file() as note:
+                note.truncate(0)
                 self._shared = _SharedState(memory.fileno())
-                with tempfile.TemporaryFile(buffering=0) as note:
-                    self.pid, self._note = _start(theirs, [os.getpid(), self._variable, scope], memory, note)
+                self.pid, self._note = _start(theirs, [os.getpid(), self._variable, scope], memory, note)
         except BaseException:
             self._disconnect()
             raise
@@ -156,6 +155,22 @@ class ProgramGuard(GuardHandle):
         os.environ[self._variable] = ""  # A thread that copies the environment would fail if a variable disappeared meanwhile.
 
 
+def _nameless_file() -> IO[bytes]:
+    """Return a file with one page of zeros.  It is in memory if possible, because the disk can be full or read-only."""
+
+    def create(folder: str | None) -> IO[bytes]:
+        with contextlib.ExitStack() as on_error:
+            file = on_error.enter_context(tempfile.TemporaryFile(buffering=0, dir=folder))
+            file.write(bytes(mmap.PAGESIZE))
+            on_error.pop_all()
+        return file
+
+    try:
+        return create("/dev/shm")
+    except OSError:
+        return create(None)
+
+
 def _start(connection: socket.socket, arguments: list[object], memory: IO[bytes], note: IO[bytes]) -> tuple[int, int]:
     """Start a guard.  Return its pid, and its descriptor of `note`.  This avoids `subprocess`, which users' tests often mock."""
     environment = {name: value for name, value in os.environ.items() if name.startswith(_INHERITED_PREFIXES)}
@@ -171,12 +186,16 @@ def _start(connection: socket.socket, arguments: list[object], memory: IO[bytes]
             starter = os.posix_spawn(command[0], command, environment, file_actions=actions)
         finally:
             os.close(write_end)
-        output = report.read().decode(errors="replace").strip()
+        # Do not wait for the end of the pipe: a process that another thread has just forked may keep it open.
+        output = b""
+        while (line := report.readline()) and not line.strip().isdigit():
+            output += line
     with contextlib.suppress(ChildProcessError):  # the owner ignores SIGCHLD, or has reaped it
         os.waitpid(starter, 0)
-    if not (pid := output.rpartition("\n")[2]).isdigit():
-        raise OSError(f"cannot start the process that ends this code's commands if it is killed: {output[-500:] or 'no output'}")
-    return int(pid), free + 1
+    if not line:
+        why = output.decode(errors="replace").strip()[-500:] or "no output"
+        raise OSError(f"cannot start the process that ends this code's commands if it is killed: {why}")
+    return int(line), free + 1
 
 
 def _forget_guards() -> None:

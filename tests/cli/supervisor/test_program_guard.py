@@ -82,3 +82,41 @@ command.communicate()
 raise SystemExit(command.returncode)
 """
     assert subprocess.run([sys.executable, "-c", program], timeout=60, check=False).returncode == 0
+
+
+def test_guard_starts_while_another_thread_forks():
+    """The fork has a copy of each descriptor, and stays until the owner has its guard."""
+    program = """
+import os, signal
+from coord_core.cli.supervisor.program_guard import ProgramGuard, Scope
+
+spawn, (waiting, ending) = os.posix_spawn, os.pipe()
+
+def fork_and_spawn(*arguments, **options):
+    if os.fork() == 0:
+        os.close(ending)
+        os.read(waiting, 1)
+        os._exit(0)
+    return spawn(*arguments, **options)
+
+os.posix_spawn = fork_and_spawn
+signal.alarm(20)
+ProgramGuard(Scope()).shut_down()
+"""
+    assert subprocess.run([sys.executable, "-c", program], timeout=60, check=False).returncode == 0
+
+
+@pytest.mark.skipif(not os.access("/dev/shm", os.W_OK), reason="this machine has no files in memory")
+def test_guard_needs_no_temporary_folder(tmp_path: Path):
+    """A worker's disk can be full, or read-only."""
+    program = """
+import sys, tempfile
+from coord_core.cli.supervisor.program_guard import ProgramGuard, Scope
+
+tempfile.tempdir = sys.argv[1]
+guard = ProgramGuard(Scope())
+guard.note.write_text("the locks")
+assert guard.note.read_text() == "the locks"
+guard.shut_down()
+"""
+    assert subprocess.run([sys.executable, "-c", program, tmp_path / "missing"], timeout=60, check=False).returncode == 0
