@@ -23,8 +23,8 @@ class ValueSet(OperationStruct, frozen=True, tag=4):
     #: Write only if nothing exists at these paths.  A cluster below machine version 7 ignores this condition.
     unless_exist: tuple[str, ...] = ()
     #: Make the value the *witness* of a lock, semaphore or read-write lock: the cluster deletes it when it grants that path to
-    #: anyone but a detached session whose name starts with the value's path.  The write is refused with `StaleToken` unless the
-    #: lock is held with this token.  A lock has one witness, so the write deletes an earlier one.
+    #: anyone but a detached session whose name is in the value's folder.  The write is refused with `StaleToken` unless the path is
+    #: held with this token.  A path has one witness, so the write deletes an earlier one.
     until_taken: Fence | None = None
 
 

@@ -79,7 +79,8 @@ class _Witness(msgspec.Struct):
     path: str
 
     def on_grant(self, holder: Attachment) -> None:
-        if holder.detached is None or not holder.detached.name.startswith(self.path):
+        folder = self.path.rpartition("/")[0]
+        if holder.detached is None or not holder.detached.name.startswith(f"{folder}/"):
             self.end()
 
     def end(self) -> None:

@@ -10,7 +10,6 @@ import pytest
 from airflow.models.dagrun import DagRun
 from airflow.models.taskinstance import clear_task_instances
 from airflow.sdk import DAG, task, task_group
-from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.operators.lock import ReleaseLockOperator
 from coord_airflow.sections import locked_section
 from coord_airflow.sensors.lock import LockSensor
@@ -152,20 +151,6 @@ def test_task_stops_waiting_when_a_rival_ahead_of_it_gets_the_lock(client: coord
     with ThreadPoolExecutor(3) as threads:
         assert run(dag).states["publish"] == "failed"
     assert (story.worked, story.handle.waiters()) == (["stage"], ())
-
-
-def test_twin_of_the_run_is_a_rival(story: Story, run: Any):
-    """The sessions of a deployment with the same name differ only in the start of the run."""
-
-    def twin(ti: Any) -> None:
-        name = f"{ti.xcom_pull('lock')['session']['name'].rpartition('/')[0]}/00000000-task"
-        story.lapse()
-        with CoordHook().open(detached=coord_core.Detached(name, 1, "")) as other, other.lock("/staging"):
-            story.worked.append("twin")
-
-    with DAG("twins", schedule=None) as dag, locked_section("/staging"):
-        story.work("stage", twin) >> story.work("publish")
-    assert (run(dag).state, story.worked) == ("failed", ["stage", "twin"])
 
 
 def test_first_task_goes_on_after_a_rival_also_in_its_retry(story: Story, run: Any):

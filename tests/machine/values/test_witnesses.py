@@ -13,7 +13,7 @@ from coord_core.protocol.values import ValueSet, ValueWritten
 from coord_core.types import FencingToken
 from tests.machine.driver import OWNER, Log, Process, code
 
-WITNESS = "/section/run"
+WITNESS = "/run/section/witness"
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def write(process: Process, token: int, path: str = WITNESS, ttl_ms: int | None 
 
 def lapse(log: Log, ttl_ms: int | None = None) -> None:
     """Leave the lock free, with a witness."""
-    process = log.take_up(b"first", name="/section/run-first")
+    process = log.take_up(b"first", name="/run/section/first")
     assert isinstance(write(process, process.hold(), ttl_ms=ttl_ms), ValueWritten)
     process.close()
     assert log.lock("/l").holder is None
@@ -42,7 +42,7 @@ RIVALS: dict[str, Callable[[Log], object]] = {
     "a permit": lambda log: log.open().taken(path="/l"),
     "a reader": lambda log: log.open().share("/l"),
     "a job": lambda log: log.open().call(AcquireAll("/lot", "key", "id", OWNER, (Need(LOCK, "/l"),))),
-    "another detached session": lambda log: log.take_up(b"other", name="/section/twin-first").hold(),
+    "a detached session in another folder": lambda log: log.take_up(b"other", name="/run/section2/first").hold(),
 }
 
 
@@ -71,10 +71,10 @@ def test_waiter_ends_the_witness_when_it_gets_the_lock(log: Log) -> None:
     assert not exists(log)
 
 
-def test_sessions_with_its_name_and_other_locks_leave_the_witness(log: Log) -> None:
+def test_sessions_in_its_folder_and_other_locks_leave_the_witness(log: Log) -> None:
     lapse(log)
     log.open().hold("/other")
-    log.take_up(b"second", name="/section/run-second").hold()
+    log.take_up(b"second", name="/run/section/second").hold()
     assert exists(log)
 
 

@@ -18,7 +18,7 @@ from coord_airflow.runs.shape import is_looped
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States
 from coord_airflow.section_end import SectionEnd
-from coord_airflow.session import QUARANTINE_S, Seconds, output, start_id
+from coord_airflow.session import QUARANTINE_S, Seconds, output
 from coord_airflow.templates import template
 from coord_core.errors import CoordError, LockLost
 
@@ -62,16 +62,16 @@ class ReleaseOperator(SectionEnd):
                 raise
             self.log.info("no task has worked under %s, and it is free already", name_of(self.held))
         finally:
-            self._forget_work(context, states)
+            self._forget_work(states)
 
-    def _forget_work(self, context: Context, states: States) -> None:
+    def _forget_work(self, states: States) -> None:
         """Delete the section's records in the cluster, unless a task may still need them.  Then the end of the run does that."""
         later = self.get_flat_relative_ids() if states else set()
         if not states or any(section.members & later for section in self._own_sections()):
             return
         if all(state in ENDED for state in states.values()):
             with contextlib.suppress(CoordError), CoordHook(self.held["coord_conn_id"]).open() as client:
-                forget_work(client, self.held, start_id(context))
+                forget_work(client, self.held)
 
     def _wait_for_tasks_under_lock(self, context: Context) -> States:
         """Wait until the tasks of the section have ended, or the lock is lost.  Return their states.

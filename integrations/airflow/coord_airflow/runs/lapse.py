@@ -2,11 +2,10 @@
 
     lock >> stage >> (the lock lapses, and another run stages its rows) >> publish
 
-Before a task works, it writes two values.  The names of its section's sessions start with /airflow/HASH/TAKER/START, where START is
-the run's `start_id` (`coord_airflow.runs.run_lock`).
+Before a task works, it writes two values into the folder of its section's sessions (`coord_airflow.runs.run_lock`):
 
-    .../START        the *witness*: the cluster deletes it when it grants the lock to a session with any other name
-    .../START.work   the task's fencing token, and what tells later tasks whether a user has cleared them since
+    witness     the cluster deletes it when it grants the lock to any session outside that folder
+    work        the fencing token under which the task works, and what tells later tasks whether a user has cleared them since
 
 The end of the section or of the run deletes both.
 
@@ -29,7 +28,7 @@ from coord_airflow.holding import name_of
 from coord_airflow.internals import creation_time
 from coord_airflow.runs.run_lock import RunLock, turn_path
 from coord_airflow.runs.shape import is_looped
-from coord_airflow.session import TaskSession, is_foreign, start_id
+from coord_airflow.session import TaskSession, is_foreign
 from coord_core.errors import LimitExceeded, LockLost, StaleToken, UnsupportedVersion
 from coord_core.text import escape_log
 
@@ -41,6 +40,7 @@ escape_log(__name__)
 
 #: Seconds for which the cluster keeps both values after the start of the section's last task.
 _TTL_S = 90 * 86_400
+_WITNESS, _WORK = "witness", "work"
 
 
 class SectionInterrupted(AirflowFailException):
@@ -69,8 +69,8 @@ class LapseCheck:
         """`lock`: is its own `owner`."""
         self.lock, self._client = lock, client
         self._ti, self._clear_number = context["ti"], context["dag_run"].clear_number or 0
-        self._witness_path, work_path = _paths(lock.session(), start_id(context))
-        self._witness, self._work = client.value(self._witness_path), client.value(work_path)
+        self._folder = turn_path(lock.session())
+        self._witness, self._work = (client.value(f"{self._folder}/{name}") for name in (_WITNESS, _WORK))
 
     def check(self) -> None:
         """Raise `SectionInterrupted` unless the task may work."""
@@ -110,7 +110,7 @@ class LapseCheck:
 
         if self._ti.task.is_teardown:
             return
-        write = ValueSet(self._witness_path, b"", _TTL_S * 1000, until_taken=Fence(name_of(held), held["token"]))
+        write = ValueSet(f"{self._folder}/{_WITNESS}", b"", _TTL_S * 1000, until_taken=Fence(name_of(held), held["token"]))
         try:
             try:
                 for_plugins.run(self._client, lambda client: for_plugins.write_value(client, write))
@@ -144,21 +144,11 @@ class LapseCheck:
         return self._clear_number != work.clear_number and is_new_try and not is_only_retried
 
 
-def forget_work(client: Client, held: Mapping[str, Any], start: str = "") -> None:
-    """Delete the values of a section whose tasks have ended.  `held`: the output of its taker.
-
-    `start`: the run's `start_id`.  The default is the one with which the run has taken the lock.
-    """
+def forget_work(client: Client, held: Mapping[str, Any]) -> None:
+    """Delete the values of a section whose tasks have ended.  `held`: the output of its taker."""
     session = TaskSession(**held["session"])
-    if not is_foreign(session.label):
-        for path in reversed(_paths(session, start or session.name.rpartition("/")[2].rpartition("-")[0])):
-            client.value(path).delete()
-
-
-def _paths(session: TaskSession, start: str) -> tuple[str, str]:
-    """Return the paths of the witness, and of the record of the work."""
-    witness = f"{turn_path(session)}/{start or 'unstarted'}"
-    return witness, f"{witness}.work"
+    for name in () if is_foreign(session.label) else (_WORK, _WITNESS):
+        client.value(f"{turn_path(session)}/{name}").delete()
 
 
 def _encode(work: _Work) -> bytes:
