@@ -54,7 +54,7 @@ import airflow
 airflow.__version__ = "3.3.2"
 for entry in importlib.metadata.distribution("coord-core").entry_points:
     if "airflow" in entry.group:
-        entry.load()()
+        entry.load() if entry.group == "airflow.policy" else entry.load()()
 from coord_airflow.policy import leader_only
 
 for name in sys.argv[1:]:

@@ -10,7 +10,7 @@
     triggers/           the same in the triggerer
     sensors/topic_group remembers which sensor of a consumer group has which message
     fence               checks within a task that its lock or leadership is still valid
-    plugins/            the status page, the check for paused DAGs, events, `[coord] election`, and the listener for sections
+    plugins/            the status page, the check for paused DAGs, events for a topic, and the listener for sections
     runs/               takes, renews and releases the locks and the mark of a DAG run
     guard               lets the tasks of a section work only while their run has the lock
     templates           checks and converts arguments that Airflow renders
@@ -19,7 +19,7 @@
     holding             names the lock or the permits that a task has taken for the next tasks
     hold_limit          limits how long a DAG run keeps a lock after the task that took it
     leader_check        decides whether a DAG run may continue
-    policy              `leader_only`: a cluster policy that gives each DAG a `LeaderSensor`
+    policy              `leader_only`, or `[coord] election`: a cluster policy that gives each DAG a `LeaderSensor`
     watchers            lets the asset watchers of a DAG follow its election
     standby             stops the tasks after a `LeaderSensor` that has not passed
     mark_guard          keeps `max_active_runs=1` across deployments, for the tasks after a `LeaderSensor`

@@ -1,7 +1,13 @@
-"""`leader_only`: a cluster policy that makes a whole Airflow deployment active or standby, without a change to its DAGs."""
+"""`leader_only`: a cluster policy that makes a whole Airflow deployment active or standby, without a change to its DAGs.
+
+Rule: this module is the entry point for `[coord] election`, which Airflow loads while it is still being imported itself.  So the
+module imports nothing of Airflow before a policy is applied.
+"""
 
 from collections.abc import Callable
 from typing import Any
+
+import pluggy
 
 from coord_airflow.default_args import TO_RUN, inheriting_little
 from coord_core.errors import InvalidRequest
@@ -26,7 +32,6 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
     """
 
     def dag_policy(dag: Any) -> None:
-        # Imported late, because Airflow reads its local settings while it is still being imported itself.
         from coord_airflow.sensors.leader import LeaderSensor
 
         def is_gate(task: Any) -> bool:
@@ -49,3 +54,12 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
         sensor.prepare_template()  # Airflow has called this for the DAG's own tasks.
 
     return dag_policy
+
+
+@pluggy.HookimplMarker("airflow.policy")(specname="dag_policy")
+def _apply_setting(dag: Any) -> None:
+    """Airflow calls this after the `dag_policy` of `airflow_local_settings.py`, whose sensor for the same election then stays."""
+    from airflow.sdk import conf
+
+    if election := conf.get("coord", "election", fallback=""):
+        leader_only(election)(dag)

@@ -79,7 +79,7 @@ def test_run_is_not_skipped_without_a_confirmed_leader(campaign: Any, run: Any, 
     """Otherwise every deployment might skip the run, and none would do the work."""
     if ttl is not None:
         campaign("elsewhere", ttl)
-    assert run(nightly("vacuum", on_not_leader="skip", **SHORT_TIMEOUT, **how)).states["leads"] == "failed"
+    assert run(nightly("vacuum", on_not_leader="skip", min_remaining=30, **SHORT_TIMEOUT, **how)).states["leads"] == "failed"
 
 
 @pytest.mark.more
