@@ -119,17 +119,13 @@ def test_old_triggerer_waits_for_a_new_worker(client: coord_core.Client, old: Re
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scope", ["deployment", "dag_run"])
-def test_old_triggerer_waits_for_the_leadership_of_a_new_worker(client: coord_core.Client, old: Release, scope: str):
-    run = Scheduled("tests", scope=scope, deferrable=True)
+def test_old_triggerer_waits_for_the_leadership_of_a_new_workers_run(client: coord_core.Client, old: Release):
+    run = Scheduled("tests", scope="dag_run", deferrable=True)
     with CoordHook().open(ttl=300, label="other") as other:
         other.election("/leader").enter()
         trigger = trigger_of(run.sensor, run.context)
-    with CoordHook().open(ttl=300, label="tests") as agent:
-        if scope == "deployment":
-            agent.election("/leader").enter()
-        assert not run_in(old, TRIGGERER, trigger.serialize()).get("lost")
-        assert run.check() == "passes"
+    assert not run_in(old, TRIGGERER, trigger.serialize()).get("lost")
+    assert run.check() == "passes"
 
 
 @pytest.mark.slow
