@@ -66,6 +66,13 @@ def test_default_sensor_is_rescheduled_for_its_poke_interval(client):
     assert rescheduled.value.reschedule_date >= before + timedelta(hours=1)
 
 
+@pytest.mark.parametrize(("how", "delay_s"), [({}, 15), ({"mode": "reschedule"}, 1)])
+def test_default_sensor_does_not_come_back_so_soon_that_airflow_can_fail_it(how, delay_s):
+    waiting = sensor(poke_interval=1, **how)
+    waiting.pre_execute(first_try())
+    assert waiting.poke_interval == delay_s
+
+
 @pytest.mark.parametrize("is_mapped", [False, True])
 @pytest.mark.parametrize("given", [{"mode": "poke"}, {"deferrable": True}], ids=["poke", "deferrable"])
 def test_default_args_choose_how_to_wait(given, is_mapped):

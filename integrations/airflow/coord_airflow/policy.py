@@ -17,6 +17,8 @@ TASK_ID = "coord_leader"
 
 #: The sensor needs no triggerer, and its claim has the same name whatever other sensors a DAG has.
 _DEFAULTS = {"claim": True, "mode": "reschedule", "deferrable": False}
+#: Retries of a sensor that fails in an outage.  It inherits none from `default_args`.
+_OUTAGE_RETRIES = 3
 
 
 def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
@@ -41,6 +43,8 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
         if not roots:
             return
         own = {"task_id": TASK_ID, "owner": roots[0].owner}
+        if options.get("on_unavailable") == "fail":
+            own["retries"] = _OUTAGE_RETRIES
         if (own | options)["task_id"] in dag.task_dict:
             problem = f"{dag.dag_id} has the sensor of another policy"
             raise InvalidRequest(f"{problem}: give [coord] election and leader_only the same election", field="election")

@@ -7,8 +7,9 @@ from typing import Any
 
 import pendulum
 import pytest
-from airflow.sdk import DAG, MultipleCronTriggerTimetable
-from airflow.sdk.exceptions import AirflowRescheduleException
+from airflow.sdk import DAG, BaseOperator, MultipleCronTriggerTimetable
+from airflow.sdk.exceptions import AirflowRescheduleException, AirflowTaskTimeout
+from coord_airflow.policy import leader_only
 from coord_airflow.sensors.leader import LeaderSensor
 
 import coord_core
@@ -48,6 +49,30 @@ def test_waiting_sensor_leaves_its_slot(eu: Any, scope: str, options: dict[str, 
     with pytest.raises(AirflowRescheduleException):
         sensor.execute(context)
     assert sensor.poke_interval == delay_s
+
+
+def test_execution_timeout_limits_the_whole_wait(eu: Any):
+    waiting = Scheduled("us", execution_timeout=timedelta(hours=1))
+    waiting.context["ti"].get_first_reschedule_date = lambda _: pendulum.now("UTC").subtract(hours=2)
+    with pytest.raises(AirflowTaskTimeout):
+        waiting.sensor.execute(waiting.context)
+
+
+def test_sensor_waits_in_its_process_if_nothing_would_start_it_again(eu: Any, monkeypatch: pytest.MonkeyPatch):
+    """As in `airflow tasks test`."""
+    monkeypatch.setattr(LeaderSensor, "_get_next_poke_interval", lambda *_: eu.resign() or 0)
+    waiting = Scheduled("us")
+    waiting.context["ti"].run_id = "__airflow_temporary_run_1__"
+    assert waiting.sensor.execute(waiting.context)["member"] == "us"
+
+
+def test_sensor_of_the_policy_has_retries_for_an_outage_that_fails_it():
+    """It inherits none from `default_args`."""
+    with DAG("d") as dag:
+        BaseOperator(task_id="work")
+    leader_only("/leader", on_unavailable="fail")(dag)
+    sensor = dag.get_task("coord_leader")
+    assert (sensor.retries, sensor.retry_delay) == (3, timedelta(minutes=5))
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,17 @@
-"""Shared code of the sensors: cleanup when they are killed, and the same timeout in a worker and in the triggerer."""
+"""Shared code of the sensors: the default mode, cleanup when they are killed, and the same timeout in a worker and a triggerer."""
 
 import contextlib
 import signal
 import time
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from airflow.sdk import BaseSensorOperator
-from airflow.sdk.exceptions import AirflowSensorTimeout, AirflowSkipException
+from airflow.sdk import BaseSensorOperator, Context
+from airflow.sdk.exceptions import AirflowRescheduleException, AirflowSensorTimeout, AirflowSkipException, AirflowTaskTimeout
+
+from coord_airflow.hold_limit import START_AGAIN_AFTER_S, is_dag_test
+from coord_airflow.runs.slots import Slot, waiting_since
 
 if TYPE_CHECKING:
     from airflow.triggers.base import BaseTrigger
@@ -17,6 +20,35 @@ if TYPE_CHECKING:
 #: A trigger ends at its sensor's deadline.  Airflow's own timeout is this many seconds later, as a fallback in case no triggerer
 #: runs the trigger.
 _GRACE_S = 60.0
+_DAG_TEST_POKE_INTERVAL_S = 1.0
+
+
+class Rescheduled(BaseSensorOperator):
+    """A sensor that has no worker slot between two checks, unless a user passes another `mode`."""
+
+    def __init__(self, *, mode: str | None = None, **kwargs: Any) -> None:
+        super().__init__(mode="reschedule" if mode is None else mode, **kwargs)
+        self._has_default_mode = mode is None
+
+    def pre_execute(self, context: Context) -> None:
+        super().pre_execute(context)
+        if self._has_default_mode and is_dag_test(context.get("dag_run")):
+            self.poke_interval = min(self.poke_interval, _DAG_TEST_POKE_INTERVAL_S)
+        elif self._has_default_mode and Slot(context).can_leave:
+            self.poke_interval = max(self.poke_interval, START_AGAIN_AFTER_S)
+
+    def execute(self, context: Context) -> Any:
+        if not self._has_default_mode:
+            return super().execute(context)
+        if not Slot(context).can_leave:
+            self.mode = "poke"
+        try:
+            return super().execute(context)
+        except AirflowRescheduleException:
+            # Airflow starts `execution_timeout` again after each reschedule.
+            if self.execution_timeout and time.time() - waiting_since(context) >= self.execution_timeout.total_seconds():
+                raise AirflowTaskTimeout("the task has waited for its execution_timeout") from None
+            raise
 
 
 class Interruptible(BaseSensorOperator):

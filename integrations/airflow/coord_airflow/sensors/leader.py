@@ -30,7 +30,7 @@ from airflow.sdk.exceptions import (
     TaskDeferred,
 )
 
-from coord_airflow.hold_limit import HOLD_S, START_AGAIN_AFTER_S, HoldLimit, is_dag_test
+from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
 from coord_airflow.holding import CLAIM, hint_key
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.intervals import CLAIM_TTL_S_MIN, claim_name, default_claim_ttl_s, due_time, has_repeatable_id, request_time
@@ -40,7 +40,8 @@ from coord_airflow.mapping import partial_with_path
 from coord_airflow.parsing import finish_parsing
 from coord_airflow.runs.lease import end_record_path
 from coord_airflow.runs.mark import MARK, Mark, needs_mark, why_waiting
-from coord_airflow.sensors.base import Interruptible, defer_until
+from coord_airflow.runs.states import is_run_of_namesake
+from coord_airflow.sensors.base import Interruptible, Rescheduled, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, label_of, one_of
 from coord_airflow.standby import STARTED, event_marker_paths, marker_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
@@ -55,13 +56,12 @@ if TYPE_CHECKING:
     from coord_core import AsyncClient
 
 _QUARANTINE_POLL_S = 0.5
-#: With these defaults, a waiting sensor needs neither a worker slot nor a triggerer.
-_WAITING: dict[str, Any] = {"mode": "reschedule", "poke_interval": 30}
+_WAITING: dict[str, Any] = {"poke_interval": 30}
 #: Airflow can fail a task at a reschedule, if it is queued again before the scheduler knows that its process has ended.
 _RETRIES: dict[str, Any] = {"retries": 3, "retry_delay": timedelta(seconds=5)}
 
 
-class LeaderSensor(HoldLimit, Interruptible):
+class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
     """Lets a DAG run continue only in the Airflow deployment that leads an election.
 
         our_turn = LeaderSensor(task_id="our_turn", election="/airflow/leader")
@@ -133,7 +133,6 @@ class LeaderSensor(HoldLimit, Interruptible):
         wants_retries = "retries" not in given and "fail" not in (on_not_leader, on_unavailable)
         defaults = _WAITING | _RETRIES if wants_retries else _WAITING
         super().__init__(**kwargs, **{name: value for name, value in defaults.items() if name not in given})
-        self._has_default_mode = "mode" not in given
         self.election = path_template("election", election, self)
         self.scope = one_of("scope", scope, "deployment", "dag_run", "task")
         self.member = template("member", member, self)
@@ -186,8 +185,6 @@ class LeaderSensor(HoldLimit, Interruptible):
     def pre_execute(self, context: Context) -> None:
         super().pre_execute(context)
         self.do_xcom_push = True  # Always push the output to XCom, because downstream tasks read it.
-        if self._has_default_mode and not self._is_dag_test:
-            self.poke_interval = max(self.poke_interval, START_AGAIN_AFTER_S)
         self._inspect_dag_run(context)
 
     def _inspect_dag_run(self, context: Context) -> None:

@@ -5,14 +5,11 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from airflow.sdk import BaseSensorOperator, Context, PokeReturnValue, conf
-from airflow.sdk.exceptions import AirflowRescheduleException, AirflowTaskTimeout
+from airflow.sdk import Context, PokeReturnValue, conf
 
-from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.mapping import partial_with_path
-from coord_airflow.runs.slots import Slot, waiting_since
-from coord_airflow.sensors.base import defer_until
+from coord_airflow.sensors.base import Rescheduled, defer_until
 from coord_airflow.sensors.topic_group import TEMPORARY_ERRORS, SensorGroup
 from coord_airflow.session import hashed_path
 from coord_airflow.templates import optional_text, path_template, template, text
@@ -26,7 +23,6 @@ if TYPE_CHECKING:
 _BATCH_SIZE = 1_000
 #: The key in Airflow's task state store.
 _POSITION = "coord_topic_position"
-_DAG_TEST_POKE_INTERVAL_S = 1.0
 
 
 class _Position(NamedTuple):
@@ -40,7 +36,7 @@ class _Position(NamedTuple):
     rewinds: int = 0
 
 
-class TopicSensor(BaseSensorOperator):
+class TopicSensor(Rescheduled):
     """Waits for the first message of a topic that matches.
 
         TopicSensor(task_id="wait", topic="/loaded", key="orders", contains="{{ ds }}")
@@ -74,10 +70,9 @@ class TopicSensor(BaseSensorOperator):
         contains: str | None = None,
         coord_conn_id: str = CoordHook.default_conn_name,
         deferrable: bool = conf.getboolean("operators", "default_deferrable", fallback=False),
-        mode: str | None = None,
         **kwargs: Any,
     ) -> None:
-        super().__init__(mode="reschedule" if mode is None else mode, **kwargs)
+        super().__init__(**kwargs)
         self.topic = path_template("topic", topic, self)
         self.start = template("start", start, self)
         self.group = template("group", group, self)
@@ -85,7 +80,6 @@ class TopicSensor(BaseSensorOperator):
         self.contains = template("contains", contains, self)
         self.coord_conn_id = coord_conn_id
         self.deferrable = deferrable
-        self._has_default_mode = mode is None
         self._position = _Position()
 
     def pre_execute(self, context: Context) -> None:
@@ -98,19 +92,7 @@ class TopicSensor(BaseSensorOperator):
     def execute(self, context: Context) -> Any:
         if self.deferrable:
             return self._find_or_defer(context, time.time() + self.timeout)
-        if not self._has_default_mode:
-            return super().execute(context)
-        if not Slot(context).can_leave:
-            self.mode = "poke"
-        elif is_dag_test(context["dag_run"]):
-            self.poke_interval = min(self.poke_interval, _DAG_TEST_POKE_INTERVAL_S)
-        try:
-            return super().execute(context)
-        except AirflowRescheduleException:
-            # Airflow starts `execution_timeout` again after each reschedule.
-            if self.execution_timeout and time.time() - waiting_since(context) >= self.execution_timeout.total_seconds():
-                raise AirflowTaskTimeout("the task has waited for its execution_timeout") from None
-            raise
+        return super().execute(context)
 
     def execute_complete(self, context: Context, event: dict[str, Any]) -> int:
         """Search again: another sensor of the group may have taken the message."""
