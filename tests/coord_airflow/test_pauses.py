@@ -74,12 +74,16 @@ def test_dags_that_have_never_run_are_named_whatever_their_schedule_and_sensor(c
         OwnSensor(task_id="ours", election="/airflow/leader")
     with DAG("mapped", schedule=None) as mapped:
         LeaderSensor.partial(task_id="ours").expand(election=["/a", "/b"])
+    with DAG("run_leads", schedule=None) as run_leads:
+        LeaderSensor(task_id="ours", election="/refresh", scope="dag_run")
+        LeaderSensor.partial(task_id="each", scope="task").expand(election=["/a", "/b"])
+    serialize(run_leads)
     serialize(subclass)
     serialize(mapped)
     pause_only("paused_in_both")
     PauseCheck("<eu>/west").check()
     expected = ["asset", "continuous", "manual", "mapped", "month", "subclass"]
-    pause_only(*expected, "paused_in_both", "without_sensor")
+    pause_only(*expected, "paused_in_both", "without_sensor", "run_leads")
     PauseCheck("tests").check()
     [warning] = warnings(caplog)
     assert f"paused in tests but not in <eu>/west, so they do not run while tests leads: {', '.join(expected)}. Unpause" in warning

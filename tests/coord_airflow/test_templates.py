@@ -47,7 +47,8 @@ KINDS: list[tuple[Any, dict[str, Any]]] = [
 def fields() -> Iterator[Any]:
     for kind, needed in KINDS:
         for field in (*kind.template_fields, *(["order"] if hasattr(kind, "_rank") else [])):
-            yield pytest.param(kind, needed, field, id=f"{kind.__name__}.{field}")
+            if field != "scope":  # It is listed only so that Airflow stores it.
+                yield pytest.param(kind, needed, field, id=f"{kind.__name__}.{field}")
 
 
 @pytest.mark.parametrize(("kind", "needed", "field"), fields())

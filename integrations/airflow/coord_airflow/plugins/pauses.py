@@ -36,7 +36,7 @@ _CHECK_INTERVAL_S, _LIST_TTL_S = 30.0, 900.0
 _REPEAT_S = 3600.0
 #: Maximum numbers of lists that are read, of bytes in one after decompression, and of DAGs that a warning names.
 _LISTS_MAX, _LIST_BYTES_MAX, _LOGGED_MAX = 20, 8 * 2**20, 200
-#: A serialized task has neither its base classes nor its `scope`.  These template fields identify a `LeaderSensor` or a subclass.
+#: A serialized task does not name its base classes.  These template fields identify a `LeaderSensor` or a subclass.
 _SENSOR_FIELDS = {"election", "member"}
 
 
@@ -119,7 +119,9 @@ def paused_only_here(paused: Collection[str], elsewhere: Mapping[str, Collection
 
 
 def _is_sensor(task: Mapping[str, Any]) -> bool:
-    return _SENSOR_FIELDS.issubset(task.get("template_fields", ()))
+    """Return whether the task is a `LeaderSensor` for which a deployment must lead."""
+    scope = task.get("partial_kwargs", task).get("scope")
+    return _SENSOR_FIELDS.issubset(task.get("template_fields", ())) and scope not in ("dag_run", "task")
 
 
 def _encode(dag_ids: Sequence[str]) -> bytes:

@@ -104,7 +104,8 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
     `AirflowSensorTimeout` after `timeout`.
     """
 
-    template_fields: Sequence[str] = ("election", "member", "claim")
+    #: `scope` is no template.  It is listed so that Airflow stores it, for `coord_airflow.plugins.pauses`.
+    template_fields: Sequence[str] = ("election", "member", "claim", "scope")
     operator_extra_links = (StatusLink("election"),)
     partial = partial_with_path("election")
     _takes = "election"
