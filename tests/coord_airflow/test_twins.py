@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import pendulum
 import pytest
 from airflow.sdk import DAG, task
 from airflow.sdk.exceptions import AirflowFailException, TaskDeferred
@@ -185,14 +184,6 @@ def test_request_to_both_twins_runs_once_and_a_later_one_runs_again():
     assert (first.check(), twin.check()) == ("passes", "fails")
     first.end(True)
     assert (twin.check(), Requested("eu").check()) == ("fails", "passes")
-
-
-@pytest.mark.usefixtures("leads")
-def test_twin_with_another_run_id_for_the_period_is_skipped_and_names_the_cure():
-    day = pendulum.now("UTC").add(days=2).start_of("day")
-    first, twin = (scheduled(FIRST, due=day.add(seconds=after), schedule=timedelta(days=1)) for after in (1, 2))
-    assert (first.check(), twin.check()) == ("passes", "skips")
-    assert "give the copy its own name" in twin.why
 
 
 @pytest.mark.usefixtures("leads")

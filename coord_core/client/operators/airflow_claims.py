@@ -28,7 +28,7 @@ _FREED_MAX = 100
 _REFUSED = "/airflow/refused/"
 _REFUSED_MAX = 100
 _LIST_TTL_S = 90 * 86_400.0
-#: Below this path, each DAG has a JSON object: for each deployment, the Unix time at which its latest claimed interval was due.
+#: Below this path, each DAG has a JSON object: for each deployment, the due time (Unix time) and id of its latest scheduled run.
 _PROGRESS = "/airflow/progress/"
 #: Maximum number of claims that `later_intervals` reads.
 _LATER_MAX = 50
@@ -90,25 +90,28 @@ async def later_intervals(client: Any, dag_id: str, due: float) -> list[Claim]:
     return [claim for claim in listing.rows if _INTERVAL.fullmatch(claim.name)]
 
 
-async def record_progress(client: Any, dag_id: str, deployment: str, due: float) -> None:
+async def record_progress(client: Any, dag_id: str, deployment: str, due: float, run_id: str) -> None:
     """Record that a deployment has come to the interval that was `due` (Unix time).  Raises the errors of every write."""
     value = client.value(_PROGRESS + dag_id)
     while True:
         found = await value.get()
         version, latest = (0, {}) if found is None else (found.version, json.loads(found.value))
-        if deployment in latest and latest[deployment] >= due:
+        if deployment in latest and latest[deployment][0] >= due:
             return
-        if await value.compare_and_set(version, json.dumps(latest | {deployment: due}).encode()):
+        if await value.compare_and_set(version, json.dumps(latest | {deployment: [due, run_id]}).encode()):
             return
 
 
-async def deployments_past(client: Any, dag_id: str, due: float) -> set[str]:
-    """Return the deployments that have claimed the interval that was `due` (Unix time), or a later one.  Raises `Unavailable`."""
+async def deployments_past(client: Any, dag_id: str, due: float) -> dict[str, str]:
+    """Return the deployments that have claimed the interval that was `due` (Unix time), or a later one, each with such a run's id.
+
+    Raises `Unavailable`.
+    """
     found = await client.value(_PROGRESS + dag_id).get()
     latest = {} if found is None else json.loads(found.value)
     # Stored claims of 0.9.0 have no record of progress.
-    claiming = {claim.deployment for claim in await later_intervals(client, dag_id, due) if claim.deployment}
-    return claiming | {deployment for deployment, time in latest.items() if time >= due}
+    claiming = {claim.deployment: claim.run_id for claim in await later_intervals(client, dag_id, due) if claim.deployment}
+    return claiming | {deployment: run_id for deployment, (time, run_id) in latest.items() if time >= due}
 
 
 async def free_claim(client: Any, name: str) -> Claim | None:

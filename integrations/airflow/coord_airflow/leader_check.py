@@ -14,7 +14,7 @@ import contextlib
 import json
 import shlex
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -161,20 +161,27 @@ class LeaderCheck:
         from coord_core.client.operators.airflow_claims import record_progress
 
         if due is not None:
-            deployment, dag_id, _ = json.loads(self.claimant)
-            await record_progress(client, dag_id, deployment, due)
+            deployment, dag_id, run_id = json.loads(self.claimant)
+            await record_progress(client, dag_id, deployment, due, run_id)
 
-    async def check_expiry(self, client: AsyncClient, due: float | None, ttl_s: float) -> MustNotRun | None:
-        """Refuse an interval that was `due` (Unix time) so long ago that another deployment's claim may have expired."""
+    async def check_expiry(
+        self, client: AsyncClient, due: float | None, ttl_s: float, is_of_namesake: Callable[[str], Awaitable[bool]]
+    ) -> MustNotRun | None:
+        """Refuse an interval that was `due` (Unix time) so long ago that another deployment's claim may have expired.
+
+        `is_of_namesake`: whether the run with this id belongs to another deployment with the same name.
+        """
         from coord_core.client.operators.airflow_claims import deployments_past
 
         if due is None or due >= time.time() - ttl_s or await client.value(str(self.claim)).get() is not None:
             return None
-        deployment, dag_id, _ = json.loads(self.claimant)
-        others = await deployments_past(client, dag_id, due) - {deployment}
-        if not others:
+        deployment, dag_id, run_id = json.loads(self.claimant)
+        latest_runs = await deployments_past(client, dag_id, due)
+        own_latest = latest_runs.pop(deployment, run_id)
+        if not latest_runs and (own_latest == run_id or not await is_of_namesake(own_latest)):
             return None
-        why = f"{min(others)} may have done this interval, which is so old that its claim would have expired"
+        other = min(latest_runs, default=f"a deleted run, or another deployment with the name {deployment}")
+        why = f"{other} may have done this interval, which is so old that its claim would have expired"
         return MustNotRun(f"{why}.  If it has, mark this run as a success.  If not, clear it", is_claimed=True, fails=True)
 
     @property
@@ -351,7 +358,9 @@ class LeaderCheck:
         from coord_core.client.operators.airflow_claims import claim_of
 
         claim = claim_of(self._claim_name, value)
-        outcome = "" if claim.deployment == self.member else claim.outcome
+        # A template may be meant to skip runs.  But one deployment has only one scheduled run for an interval.
+        is_twin = claim.deployment == self.member and claim.name.startswith(f"{claim.dag_id}/scheduled__")
+        outcome = "" if claim.deployment == self.member and not is_twin else claim.outcome
         owner = f"{claim.deployment}: {claim.dag_id} {claim.run_id}" if claim.deployment else value.decode(errors="replace")
         free = f"use `coord airflow-claims free {shlex.quote(claim.name)}`, and clear the run in the deployment that leads"
         follow = "this one" if self.requested_at is None else "mark this one"
@@ -365,8 +374,8 @@ class LeaderCheck:
         return MustNotRun(
             why,
             is_claimed=True,
-            fails=outcome == "failed",
-            is_pending=outcome == "running",
+            fails=outcome == "failed" or (is_twin and outcome == "running"),
+            is_pending=outcome == "running" and not is_twin,
             is_left_to_other_deployment=claim.deployment != self.member and not self._is_copy_of(claim.run_id),
         )
 

@@ -79,8 +79,8 @@ class MarkGuard:
             return self._check_during_outage(error)
 
     async def _check_in_cluster(self, client: AsyncClient) -> str | None:
-        holder = await self._mark.take(client)
-        if self._can_be_outdated and (later := await self._mark.later_run(client)):
+        holder = await self._mark.take(client, self._context)
+        if self._can_be_outdated and (later := await self._mark.later_run(client, self._context)):
             raise AirflowFailException(
                 f"{self._context['ti'].task_id} does not start, because it could write over newer results: the DAG has"
                 f" max_active_runs=1, and another deployment has started a later interval ({escaped(describe(later))})."

@@ -23,8 +23,15 @@ class Sensor:
         events = options.pop("events", [])
         self.context |= {"dag": dag, "dag_run": SimpleNamespace(dag_id=dag.dag_id, consumed_asset_events=events, **run)}
         self.sensor = LeaderSensor(**{"task_id": "leads", "election": "/leader", "member": member, **options})
+        self.context["task"] = self.sensor
         self.sensor._inspect_dag_run(self.context)
         self.why = ""
+        #: The state of the sensor in other runs of this deployment, by run id.  None: it has no such run.  Default: "success".
+        self.other_runs: dict[str, str | None] = {}
+        self.context["ti"].get_task_states = self._sensor_states
+
+    def _sensor_states(self, run_ids: list[str], **_: Any) -> dict[str, Any]:
+        return {run_id: {self.sensor.task_id: state} for run_id in run_ids if (state := self.other_runs.get(run_id, "success"))}
 
     def check(self) -> str:
         try:

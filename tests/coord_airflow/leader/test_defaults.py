@@ -151,3 +151,27 @@ def test_later_claim_of_an_earlier_release_shows_that_an_old_interval_may_be_don
 def test_first_leader_catches_up_with_a_new_dag_in_any_order(client: coord_core.Client, eu: Any):
     client.value("/airflow/claims-start/leader").set(b'["eu", 86400]')
     assert {Scheduled("eu", days_ago(days), dag=catching_up()).check() for days in (300, 302, 301)} == {"passes"}
+
+
+@pytest.mark.parametrize("state", [None, "failed"], ids=["it lacks the latest run", "its copy of that run has failed"])
+def test_deployment_with_the_same_name_does_not_repeat_an_interval_whose_claim_has_expired(
+    client: coord_core.Client, eu: Any, state: str | None
+):
+    client.value("/airflow/claims-start/leader").set(b'["eu", 86400]')
+    done, latest, twin = (Scheduled("eu", days_ago(days), dag=catching_up()) for days in (100, 1, 100))
+    done.work()
+    latest.work()
+    client.value(f"/airflow/claims/{done.sensor.claim}").delete()
+    twin.other_runs[latest.context["ti"].run_id] = state
+    assert twin.check() == "fails"
+    assert "another deployment with the name eu may have done this interval" in twin.why
+
+
+@pytest.mark.parametrize(("has_succeeded", "expected"), [(None, "fails"), (False, "fails"), (True, "skips")])
+def test_twin_with_another_run_id_is_skipped_only_after_a_success(eu: Any, has_succeeded: bool | None, expected: str):
+    first, twin = (Scheduled("eu", days_ago(-2).add(seconds=after), timedelta(days=1)) for after in (1, 2))
+    assert first.check() == "passes"
+    if has_succeeded is not None:
+        first.end(has_succeeded)
+    assert twin.check() == expected
+    assert "give the copy its own name" in twin.why

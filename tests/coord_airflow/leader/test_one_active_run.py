@@ -81,9 +81,10 @@ def guard_of(sensor: Sensor, kind: str = "plain") -> MarkGuard:
                 work = BaseOperator(task_id="work")
         else:
             work = BaseOperator(task_id="work")
+        LeaderSensor(task_id="leads", election="/leader") >> work
     work.is_teardown = kind == "teardown"
     ti = SimpleNamespace(**vars(sensor.context["ti"]), task=work, _ti_context_from_server=SimpleNamespace(next_method=None))
-    return MarkGuard(mark_of(sensor), {**sensor.context, "ti": ti})
+    return MarkGuard(mark_of(sensor), {**sensor.context, "ti": ti, "task": work})
 
 
 def start_task(sensor: Sensor, kind: str = "plain", outage: Any = None) -> str:
@@ -135,6 +136,15 @@ def test_run_of_the_same_deployment_gets_the_mark_at_once_and_keeps_it(eu: Any):
     old.end(True)
     assert holder(mark_of(new)) == "eu"
     assert start_task(old) == "works"
+
+
+@pytest.mark.parametrize("state", [None, "failed"], ids=["it lacks the run", "its copy of the run has failed"])
+def test_deployment_with_the_same_name_counts_as_another_one(eu: Any, state: str | None):
+    old, new = passed(scheduled("eu", OLD)), scheduled("eu", NEW)
+    old.other_runs[new.context["ti"].run_id], new.other_runs[old.context["ti"].run_id] = None, state
+    assert (new.check(), start_task(old)) == ("waits", "works")
+    expire(mark_of(old))
+    assert (new.check(), start_task(old)) == ("passes", "fails")
 
 
 def test_mark_is_shorter_until_a_task_has_followed_the_sensor(eu: Any, monkeypatch: pytest.MonkeyPatch):
@@ -356,6 +366,18 @@ def test_task_after_a_marked_sensor_waits_without_a_slot(campaign: Any, run_sche
         LeaderSensor(task_id="leads", election="/leader") >> task(lambda: events.append(holder(mark_of(old))), task_id="work")()
     assert run_scheduled(dag, mark_success_pattern="leads").state == "success"
     assert (events, holder(mark_of(old))) == (["leaves", "tests"], None)
+
+
+@pytest.mark.more
+def test_airflow_tells_its_own_runs_from_those_of_a_namesake(campaign: Any, run: Any, monkeypatch: pytest.MonkeyPatch):
+    campaign("tests")
+    other, waits = passed(Requested("tests", dag=prices(dag_id="namesake"))), []
+    monkeypatch.setattr(LeaderSensor, "_get_next_poke_interval", lambda *_: waits.append(expire(mark_of(other))) or 0)
+    monkeypatch.setattr(Mark, "release", lambda *_: asyncio.sleep(0))  # as if the scheduler were killed
+    with prices(dag_id="namesake") as dag:
+        LeaderSensor(task_id="leads", election="/leader") >> task(lambda: None, task_id="work")()
+    runs = [run(dag), run(dag)]
+    assert ([done.state for done in runs], len(waits)) == (["success", "success"], 1)
 
 
 @pytest.mark.more

@@ -13,6 +13,7 @@ Rule: a sensor writes that value while it has the mark, and a task reads it afte
 run waits for the old run's task, or that task sees the new run.
 
 Rule: the mark is no lock.  It passes at once to another run of the same deployment, and its loss stops no task that is working.
+Two deployments can have one name, so Airflow says which runs are its own.
 """
 
 import asyncio
@@ -24,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.leader_check import CLAIM_TTL_S
+from coord_airflow.runs.states import is_run_of_namesake
 from coord_airflow.session import hashed_path
 from coord_core.errors import CoordError
 from coord_core.text import escape_log
@@ -80,13 +82,16 @@ class Mark:
         found = await client.value(self._path).get()
         return None if found is None else found.value.decode()
 
-    async def take(self, client: AsyncClient, *, for_sensor: bool = False) -> str | None:
-        """Take or renew the mark.  If another deployment has it, return that claimant.  Raises the errors of every write."""
+    async def take(self, client: AsyncClient, context: Any = None, *, for_sensor: bool = False) -> str | None:
+        """Take or renew the mark.  If another deployment has it, return that claimant.  Raises the errors of every write.
+
+        `context`: of the task that starts.  Without it, only the name tells the deployments apart.
+        """
         value, has_tried = client.value(self._path), False
         while True:
             found = await value.get()
             holder = None if found is None else found.value.decode()
-            if holder is not None and self._is_foreign(holder):
+            if holder is not None and await self._is_foreign(holder, context):
                 return holder
             is_renewal = holder == self.claimant
             if is_renewal and has_tried:
@@ -131,13 +136,13 @@ class Mark:
             if await value.compare_and_set(0 if found is None else found.version, latest, CLAIM_TTL_S):
                 return replace(self, latest_due=due)
 
-    async def later_run(self, client: AsyncClient) -> str | None:
+    async def later_run(self, client: AsyncClient, context: Any) -> str | None:
         """Return the claimant of a later interval that another deployment has started since this run passed its sensor."""
         found = await client.value(self._latest_path).get()
         if found is None or self.latest_due is None:
             return None
         due, claimant = json.loads(found.value)
-        return claimant if due > self.latest_due and self._is_foreign(claimant) else None
+        return claimant if due > self.latest_due and await self._is_foreign(claimant, context) else None
 
     @property
     def _path(self) -> str:
@@ -147,8 +152,11 @@ class Mark:
     def _latest_path(self) -> str:
         return f"{self._path}/latest"
 
-    def _is_foreign(self, claimant: str) -> bool:
-        return bool(json.loads(claimant)[0] != json.loads(self.claimant)[0])
+    async def _is_foreign(self, claimant: str, context: Any) -> bool:
+        if claimant == self.claimant:
+            return False
+        deployment, _, run_id = json.loads(claimant)
+        return deployment != json.loads(self.claimant)[0] or (context is not None and await is_run_of_namesake(context, run_id))
 
 
 def describe(claimant: str) -> str:

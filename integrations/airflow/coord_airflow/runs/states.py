@@ -3,11 +3,12 @@
 Rule: the number of requests does not depend on the number of tasks.
 """
 
+import asyncio
 from collections.abc import Collection
 from typing import Any
 
 from coord_airflow.internals import ask_supervisor
-from coord_airflow.runs.shape import Section, can_skip_others, is_in, mapped_group
+from coord_airflow.runs.shape import Section, can_skip_others, is_in, mapped_group, takes
 
 #: Task states by task id and map index (or -1).
 type States = dict[tuple[str, int], str | None]
@@ -70,6 +71,17 @@ def states_beside(ti: Any, task_ids: Collection[str], task: Any, index: int) -> 
 def count(ti: Any, task: Any) -> int:
     """Return how many instances a task has in the run of `ti`."""
     return int(ti.get_ti_count(dag_id=ti.dag_id, task_ids=[task.task_id], run_ids=[ti.run_id]))
+
+
+async def is_run_of_namesake(context: Any, run_id: str) -> bool:
+    """Return whether a run that has passed a `LeaderSensor` under this deployment's name belongs to another deployment.
+
+    This deployment then has no run of the DAG with that id, or its own has failed in the sensor.
+    """
+    tasks = [context["task"], *context["task"].get_flat_relatives(upstream=True)]
+    sensors = {task.task_id for task in tasks if takes(task) == "election"}
+    states = await asyncio.to_thread(states_of, context["ti"], sensors, run_id=run_id)  # A call in the event loop can fail.
+    return not states or "failed" in states.values()
 
 
 def blocked_by_past(context: Any, section: Section, *, certainly: bool) -> str | None:

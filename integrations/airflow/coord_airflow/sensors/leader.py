@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from airflow.sdk import Context, PokeReturnValue, conf
@@ -158,7 +159,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         # Whether this may be the only deployment that can execute this DAG run.  Other deployments may not have the run, or may
         # have skipped it already.
         self._is_only_run = False
-        self._context_dag: Any = None
+        self._context: Any = None
         self._dag_run: Any = None
         # An unscheduled run may have been triggered by a task of this deployment.
         self._is_unscheduled = False
@@ -192,7 +193,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         """Check the rendered arguments, and find out what kind of run this is."""
         self.election = text("election", self.election)
         self.member = optional_text("member", self.member or None)
-        self._context_dag, self._dag_run = context["dag"], context["dag_run"]
+        self._context, self._dag_run = context, context["dag_run"]
         claims_by_default = self._claims_by_default()
         claims_interval = claims_by_default or self.claim is True
         if claims_interval:
@@ -347,7 +348,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         return self.scope == "deployment" and self._dag_run is not None and bool(self.claim) and not self._is_unscheduled
 
     def _create_mark(self, context: Context, check: LeaderCheck) -> Mark | None:
-        if self.scope != "deployment" or self._dag_run is None or not needs_mark(self._context_dag, self._dag_run):
+        if self.scope != "deployment" or self._dag_run is None or not needs_mark(self._context["dag"], self._dag_run):
             return None
         return Mark(self.coord_conn_id, check.election, check.claimant, label_of(context["ti"]))
 
@@ -496,7 +497,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         return answer
 
     async def _has_local_events(self, client: AsyncClient, check: LeaderCheck) -> bool:
-        if has_event_of_elected_watcher(self._context_dag, self._dag_run):
+        if has_event_of_elected_watcher(self._context["dag"], self._dag_run):
             return True
         for path in event_marker_paths(check.election, check.member, self._dag_run):
             if await client.value(path).get() is not None:
@@ -504,7 +505,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         return False
 
     async def _resolve_epoch(self, client: AsyncClient, check: LeaderCheck, *, claims: bool) -> int | MustNotRun | None:
-        if expired := await check.check_expiry(client, self._due, self.claim_ttl):
+        if expired := await check.check_expiry(client, self._due, self.claim_ttl, partial(is_run_of_namesake, self._context)):
             return expired
         answer = await check.evaluate(client, lambda why: self.log.info(escaped(why)))
         if answer is not None and not isinstance(answer, MustNotRun):
@@ -527,7 +528,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
     async def _start_run(self, client: AsyncClient, check: LeaderCheck, epoch: int | None) -> int | MustNotRun | None:
         """Take the mark, and then the claim.  In this order, the former leader's run can finish all its tasks."""
         if self._mark is not None:
-            self._mark_holder = await self._mark.take(client, for_sensor=True)
+            self._mark_holder = await self._mark.take(client, self._context, for_sensor=True)
             if self._mark_holder is not None:
                 self.log.info("%s", escaped(why_waiting(self._mark_holder)))
                 return None
@@ -541,7 +542,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
     async def _record_interval(self, client: AsyncClient, mark: Mark) -> Mark:
         if self._dag_run.run_type != "scheduled":
             return mark
-        return await mark.record_interval(client, due_time(self._context_dag, self._dag_run))
+        return await mark.record_interval(client, due_time(self._context["dag"], self._dag_run))
 
     async def _epoch_of_triggering_task(self, client: AsyncClient, check: LeaderCheck) -> int | None:
         """Return the epoch of the task that has started this run, if that task had passed a sensor."""
