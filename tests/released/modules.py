@@ -26,8 +26,8 @@ INTERNAL = {
     "coord_airflow": """
         child_process default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping mark_guard
         operators.keeper operators.release parsing plugins.overview plugins.page plugins.pauses plugins.run_links
-        runs runs.* section_end sensors.base sensors.holding sensors.topic_group session standby stopper stubs templates
-        triggers.base triggers.holding triggers.renewing twins watchers
+        runs runs.* section_end sensors.base sensors.candidacy sensors.holding sensors.topic_group session standby stopper stubs
+        templates triggers.base triggers.holding triggers.renewing twins watchers
     """,
     "coord_tooz": "errors groups names",
 }

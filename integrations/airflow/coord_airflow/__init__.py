@@ -8,6 +8,7 @@
     operators/          take and release locks and permits, resign, publish messages
     sensors/            wait in a worker for a lock, for permits, for leadership or for a message
     triggers/           the same in the triggerer
+    sensors/candidacy   keeps a DAG run or a task in an election between two checks
     sensors/topic_group remembers which sensor of a consumer group has which message
     fence               checks within a task that its lock or leadership is still valid
     plugins/            the status page, the check for paused DAGs, events for a topic, and the listener for sections

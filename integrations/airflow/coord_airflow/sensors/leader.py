@@ -39,10 +39,10 @@ from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNot
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
 from coord_airflow.parsing import finish_parsing
-from coord_airflow.runs.lease import end_record_path
 from coord_airflow.runs.mark import MARK, Mark, needs_mark, why_waiting
 from coord_airflow.runs.states import is_run_of_namesake
 from coord_airflow.sensors.base import Interruptible, Rescheduled, defer_until
+from coord_airflow.sensors.candidacy import Candidacy
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, label_of, one_of
 from coord_airflow.standby import STARTED, event_marker_paths, marker_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
@@ -56,7 +56,6 @@ if TYPE_CHECKING:
 
     from coord_core import AsyncClient
 
-_QUARANTINE_POLL_S = 0.5
 _WAITING: dict[str, Any] = {"poke_interval": 30}
 #: Airflow can fail a task at a reschedule, if it is queued again before the scheduler knows that its process has ended.
 _RETRIES: dict[str, Any] = {"retries": 3, "retry_delay": timedelta(seconds=5)}
@@ -152,8 +151,8 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         self.handoff_ttl = duration("handoff_ttl", handoff_ttl)
         self.coord_conn_id = coord_conn_id
         self.deferrable = deferrable
-        # The hook and the session that stay in the election between two pokes.  The hook has already read its connection.
-        self._candidate: tuple[CoordHook, TaskSession] | None = None
+        # It stays in the election between two pokes.
+        self._candidate: Candidacy | None = None
         # When the sensor started to wait, in Unix time.
         self._started = 0.0
         # Whether this may be the only deployment that can execute this DAG run.  Other deployments may not have the run, or may
@@ -292,7 +291,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         except BaseException:
             if self._candidate is not None:
                 with contextlib.suppress(CoordError):  # on failure, the candidacy ends with the session's lease
-                    asyncio.run(self._resign_leadership(*self._candidate))
+                    asyncio.run(self._candidate.withdraw())
             raise
 
     def _check_leadership_or_defer(self, context: Context, deadline: float) -> dict[str, Any]:
@@ -380,8 +379,10 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         self._mark, self._mark_holder = self._create_mark(context, check), None
         hook = CoordHook(self.coord_conn_id)
         hook._load_connection()  # Airflow must not be called from within our event loop
+        is_shared = self.scope == "dag_run"
+        candidacy = None if session is None else Candidacy(hook, session, self.election, is_shared, self.ttl, self._hold_s)
         try:
-            answer = asyncio.run(self._check_in_cluster(hook, check, session, keep_s))
+            answer = asyncio.run(self._check_in_cluster(hook, check, candidacy, keep_s))
         except LostError as error:
             if isinstance(error, Superseded) and self.scope == "task" and error.details.get("by") != "process":
                 raise  # A later attempt of this task is running.
@@ -397,7 +398,7 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
             self._candidate = None
             self._raise_unless_waiting(answer)
             return None
-        self._candidate = None if session is None else (hook, session)
+        self._candidate = candidacy
         if answer is None:
             return None
         self._leave_hints(context, check, self._mark)
@@ -554,15 +555,13 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
         return None
 
     async def _check_in_cluster(
-        self, hook: CoordHook, check: LeaderCheck, session: TaskSession | None, keep_s: float
+        self, hook: CoordHook, check: LeaderCheck, candidacy: Candidacy | None, keep_s: float
     ) -> dict[str, Any] | MustNotRun | None:
-        if session is not None and self.scope == "dag_run":
-            await self._outlast_resigned_epoch(hook, session)
-        client = await (hook.aopen(label=check.member) if session is None else self._resume_session(hook, session))
+        client = await (hook.aopen(label=check.member) if candidacy is None else candidacy.open_for_check())
         async with client:
             answer = await self._decide(client, await self._with_stored_claim_path(client, check))
-            if session is not None:
-                await self._finish_session(client, session, answer, keep_s)
+            if candidacy is not None:
+                await candidacy.finish_check(client, answer, keep_s)
         if answer is None or isinstance(answer, MustNotRun):
             return answer
         claimed = f", and has the claim {check.claim.removeprefix(CLAIMS)}" if check.claim else ""
@@ -571,47 +570,9 @@ class LeaderSensor(HoldLimit, Interruptible, Rescheduled):
             "election": check.election,
             "member": check.member,
             "epoch": answer,
-            "session": session and session.plain(),
+            "session": candidacy and candidacy.session.plain(),
             "coord_conn_id": self.coord_conn_id,
         }
-
-    async def _outlast_resigned_epoch(self, hook: CoordHook, session: TaskSession) -> None:
-        """Wait for the quarantine of a leadership that this run has resigned.  No task could work in its epoch."""
-        async with await hook.aopen(label=session.label) as observer:
-            while (leader := await observer.election(self.election).leader()) is not None:
-                if await observer.value(end_record_path(session.name, leader.epoch)).get() is None:
-                    return
-                await asyncio.sleep(_QUARANTINE_POLL_S)
-
-    async def _finish_session(
-        self, client: AsyncClient, session: TaskSession, answer: int | MustNotRun | None, keep_s: float
-    ) -> None:
-        """Keep the session for the next check or for the next tasks, or end it, depending on the check's result."""
-        if answer is None:
-            await client.hand_off(keep_s)
-        elif isinstance(answer, MustNotRun):
-            await self._withdraw_candidacy(client, session)
-        else:
-            if self.scope == "dag_run":
-                # While the session holds this lock, other sensors of the DAG run can see that the run has already passed a sensor.
-                await client.lock(session.name).acquire(0)
-            await client.hand_off(self._hold_s())
-
-    async def _withdraw_candidacy(self, client: AsyncClient, session: TaskSession) -> None:
-        """End the candidacy when the client is closed, unless another sensor of the DAG run has already passed."""
-        from coord_core.client.for_plugins import core_of  # it loads the client, which a DAG file must not
-
-        # Closing the client ends its session only after it has connected.
-        await client.wait_connected(core_of(client).url.timeout_ms / 1000)
-        if self.scope == "dag_run" and await client.lock(session.name).holder() is not None:
-            await client.hand_off(self._hold_s())
-
-    async def _resign_leadership(self, hook: CoordHook, session: TaskSession) -> None:
-        async with await self._resume_session(hook, session) as client:
-            await self._withdraw_candidacy(client, session)
-
-    async def _resume_session(self, hook: CoordHook, session: TaskSession) -> AsyncClient:
-        return await hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
 
 
 def _local_events_message(answer: MustNotRun, member: str) -> str:
