@@ -142,7 +142,7 @@ def test_twin_that_claims_at_the_same_time_fails(client: coord_core.Client):
 
     async def claim() -> Any:
         async with await CoordHook().aopen() as asking:
-            return await twin.sensor._create_leader_check(twin.context).claim_interval(asking)
+            return await twin.sensor._create_leader_check(twin.context).claim_interval(asking, 3600)
 
     assert asyncio.run(claim()).fails
 

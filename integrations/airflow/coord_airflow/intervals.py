@@ -24,7 +24,6 @@ import pendulum
 from airflow.sdk.exceptions import AirflowFailException
 
 from coord_airflow.internals import creation_time, is_a, setting_of
-from coord_airflow.leader_check import CLAIM_TTL_S
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -33,7 +32,8 @@ escape_log(__name__)
 _SCHEDULED_PREFIX = "scheduled__"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY_S = 86_400
-CLAIM_TTL_S_MIN = 3600
+#: Seconds for which the cluster keeps a claim, at most by default, and at least.
+CLAIM_TTL_S, CLAIM_TTL_S_MIN = 90.0 * _DAY_S, 3600
 #: By default, a timetable has at most this many claims at a time.  That is 0.5% of the values that a cluster can have.
 _CLAIMS_PER_DAG = 5_000
 #: Only a copy of Airflow's database can repeat a run whose id was read from a clock, and such runs can be frequent.

@@ -27,9 +27,6 @@ if TYPE_CHECKING:
     from coord_core.protocol.locks import ListedSession
 
 CLAIMS = "/airflow/claims/"
-#: Seconds for which the cluster remembers which DAG run has claimed a schedule interval.  Without a limit, the records would pile
-#: up.
-CLAIM_TTL_S = 90 * 86_400.0
 #: The greatest default of `min_remaining`.  It also applies if the access token may not read the TTL of the agent's session.
 _MIN_REMAINING_S = 30.0
 
@@ -116,7 +113,7 @@ class LeaderCheck:
         report(f"{must_not_run.why}; waiting")
         return None
 
-    async def claim_interval(self, client: AsyncClient, ttl_s: float = CLAIM_TTL_S) -> MustNotRun | None:
+    async def claim_interval(self, client: AsyncClient, ttl_s: float) -> MustNotRun | None:
         """Claim the interval.  Return None if this run owns it, also from an earlier try.  Raises the errors of every write."""
         if self.claim is None:
             return None

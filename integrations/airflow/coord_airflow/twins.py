@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from coord_airflow.intervals import has_repeatable_id, request_time
 from coord_airflow.session import start_id
 
 if TYPE_CHECKING:
@@ -33,8 +34,6 @@ class RunStart:
 
     @classmethod
     def of(cls, context: Any, claim_ttl_s: float) -> RunStart:
-        from coord_airflow.intervals import has_repeatable_id, request_time  # it imports this module through `leader_check`
-
         if not (start := start_id(context)):
             return cls()
         run = context["dag_run"]

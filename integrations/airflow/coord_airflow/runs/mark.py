@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.leader_check import CLAIM_TTL_S
+from coord_airflow.intervals import CLAIM_TTL_S
 from coord_airflow.runs.states import is_run_of_namesake
 from coord_airflow.session import hashed_path
 from coord_core.errors import CoordError

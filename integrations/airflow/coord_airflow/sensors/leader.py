@@ -34,8 +34,16 @@ from airflow.sdk.exceptions import (
 from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
 from coord_airflow.holding import CLAIM, hint_key
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.intervals import CLAIM_TTL_S_MIN, claim_name, default_claim_ttl_s, due_time, has_repeatable_id, request_time
-from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNotRun
+from coord_airflow.intervals import (
+    CLAIM_TTL_S,
+    CLAIM_TTL_S_MIN,
+    claim_name,
+    default_claim_ttl_s,
+    due_time,
+    has_repeatable_id,
+    request_time,
+)
+from coord_airflow.leader_check import CLAIMS, LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
 from coord_airflow.parsing import finish_parsing
