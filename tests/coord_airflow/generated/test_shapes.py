@@ -104,6 +104,8 @@ def _find_wrong_stubs(shape: Shape, failing: list[list[str]]) -> Iterator[str]:
     expected = [outcomes(dag, names) for names in failing]
     stubs = [task for task in dag.tasks if task.operator_class is Work and not sections_of(task)]
     stubs = [task for task in stubs if task.trigger_rule == "all_success" or not any(map(can_skip_others, task.upstream_list))]
+    # After a failed setup, Airflow starts only a task with the rule "always", and the stub has left that rule to its check.
+    stubs = [task for task in stubs if task.trigger_rule != "always" or not any(task.get_upstreams_only_setups())]
     for task in stubs:
         task.is_stub = True
     dag.max_active_runs = 1
