@@ -12,7 +12,8 @@ from coord_airflow.sensors.leader import LeaderSensor
 from coord_core import LeadershipLost
 
 with DAG("report", schedule=None) as dag:
-    our_turn = LeaderSensor(task_id="our_turn", election="/airflow/leader", min_remaining=5, mode="poke", poke_interval=1)
+    # Without a claim, the new leader does the same run.
+    our_turn = LeaderSensor(task_id="our_turn", election="/airflow/leader", claim=False, mode="poke", poke_interval=1)
 
     @task
     def write(leads: dict[str, Any]) -> None:
