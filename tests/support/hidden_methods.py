@@ -46,8 +46,8 @@ def _is_method(value: object) -> bool:
 
 
 def _class_attributes(kind: type) -> set[str]:
-    """Python sets `__hash__` to None in a class with `__eq__`."""
-    return {name for name in vars(kind) if not callable(getattr(kind, name, None))} - {"__hash__"}
+    """Python sets `__hash__` to None in a class with `__eq__`, and `__annotate_func__` in one whose annotations were read."""
+    return {name for name in vars(kind) if not callable(getattr(kind, name, None))} - {"__hash__", "__annotate_func__"}
 
 
 def _instance_attributes(kind: type) -> set[str]:
