@@ -87,6 +87,7 @@ class SchedulerHealth:
         if monotonic() >= self._logged_at_s + _ERROR_INTERVAL_S:
             self._logged_at_s = monotonic()
             advice = "Start Airflow, or pass a --health-url that this machine can reach without a login or a proxy"
+            advice += ". The API server's URL ends with /api/v2/monitor/health"
             logger.error("error: %s, so this agent cannot lead. %s", fault, advice)
 
     async def _check_health(self) -> str:

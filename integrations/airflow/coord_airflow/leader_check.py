@@ -189,7 +189,8 @@ class LeaderCheck:
         """Return the deployment whose lease proves that it leads, and whether it is this one."""
         leader = await client.election(self.election).leader()
         if leader is None:
-            report(f"no deployment leads {self.election}; waiting for an agent (coord airflow-agent) to be elected")
+            url = f"ends with {client.namespace}" if client.namespace else "has no namespace"
+            report(f"no deployment leads {self.election}; waiting for a `coord airflow-agent` whose COORD_URL {url}")
             return None, False
         if not await client.election(self.election).is_leader(leader.epoch):
             report(f"{leader.owner.label} stops leading {self.election}; waiting for the next deployment")

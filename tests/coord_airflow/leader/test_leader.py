@@ -354,6 +354,7 @@ async def test_trigger_logs_its_reason_for_waiting_once(
         await asyncio.to_thread(client.election("/leader", label="tests").enter)
         await event
     assert count_log_lines() == 1
+    assert f"whose COORD_URL ends with {client.namespace}" in caplog.text
 
 
 @pytest.mark.parametrize(
