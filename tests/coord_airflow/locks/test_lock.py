@@ -142,10 +142,13 @@ def test_lock_lease_is_limited_by_dagrun_timeout(client: coord_core.Client):
 
 
 @pytest.mark.more
-def test_lock_is_released_after_airflow_tasks_test_has_run_the_lock_task(client: coord_core.Client):
+def test_lock_is_released_after_airflow_tasks_test_has_run_the_lock_task(
+    client: coord_core.Client, monkeypatch: pytest.MonkeyPatch
+):
     """`airflow tasks test` deletes the DAG run.  Otherwise the lock would stay held for an hour."""
     dag = section(lambda: None)
     serialize(dag)
+    monkeypatch.setenv("AIRFLOW_TEST_MODE", "")  # The command sets it, and it would turn off checks in later tests.
     task_test(get_parser().parse_args(["tasks", "test", "section", "lock"]), dag=dag)
     until(lambda: client.lock("/orders").holder() is None, "the lock is free", timeout_s=60)
 
