@@ -19,6 +19,7 @@ from coord_core.protocol import (
     groups,
     jobs,
     locks,
+    lost_runs,
     operations,
     parking,
     pending,
@@ -55,7 +56,12 @@ def _paths_of_write(write: values.ValueSet) -> Iterable[str]:
 
 def _paths_of_job(job: jobs.AcquireAll) -> Iterable[str]:
     of_needs = (path for need in job.needs for path in (need.path, *need.pauses))
-    return job.path, job.own_lock, job.done, job.wait.done if job.wait else "", job.queued[0] if job.queued else "", *of_needs
+    marks = job.done, job.wait.done if job.wait else "", job.queued[0] if job.queued else ""
+    return job.path, job.own_lock, *marks, *of_needs, _place_of(job)
+
+
+def _place_of(job: jobs.AcquireAll | jobs.Retake) -> str:
+    return job.will.place if job.will else ""
 
 
 def _paths_of_call(put: pending.PutCall | pending.KeepDuplicate) -> Iterable[str]:
@@ -89,6 +95,8 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.READ, elections.ElectionResign, groups.GroupLeave, topics.TopicRelease, parking.ParkingRelease),
     # Only a purge needs the messages of all waiting pieces and pending calls.
     **_require_role(Role.USE, parking.ParkedScan, pending.PendingScan),
+    # The notes of lost runs can have users' data, too.
+    **_require_role(Role.USE, lost_runs.DueRunList),
     # Operations that touch more than one path.
     **_require_role(Role.USE, operations.AcquireFor, paths=lambda it: (it.path, it.done, it.queued[0] if it.queued else "")),
     **_require_role(Role.USE, operations.ReleaseFor, paths=lambda it: (it.path, it.done)),
@@ -96,11 +104,11 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.USE, topics.TopicPublish, paths=lambda it: (it.path, it.once, it.fence.path if it.fence else "")),
     **_require_role(Role.USE, parking.Park, paths=lambda it: (it.path, it.gate)),
     **_require_role(Role.USE, jobs.AcquireAll, paths=_paths_of_job),
-    **_require_role(Role.USE, jobs.Retake, paths=lambda it: it.held_paths),
+    **_require_role(Role.USE, jobs.Retake, paths=lambda it: (*it.held_paths, _place_of(it))),
     **_require_role(Role.USE, pending.PutCall, pending.KeepDuplicate, paths=_paths_of_call),
     **_require_role(Role.USE, pending.SettleCalls, paths=lambda it: (it.path, *(name.path for name in (*it.returned, *it.done)))),
     # These requests need the operator role.
-    **_require_role(Role.OPERATE, locks.LockBreak, groups.GroupRemove),
+    **_require_role(Role.OPERATE, locks.LockBreak, groups.GroupRemove, lost_runs.DismissRuns),
 }
 
 

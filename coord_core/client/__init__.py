@@ -11,6 +11,7 @@
 - `detached`: names sessions that outlive their process.  `view`: the public view of a session.
 - `for_plugins`: the internal names that the plugins and the console may use.  `jobs`: takes several locks and rates at once.
   `deliveries`: consumes a parking lot, and can leave deliveries stalled.  `pending`: the pending calls of Celery's keys.
+  `lost_runs`: the records of jobs whose session has ended.
 - `wait_limit`: limits the time for which a thread waits, over several blocking calls.
 - `arguments`: validates arguments.  `path_templates`: fills them into the path of a decorator.
 - `forms`: decorators that configure the blocking form of a method.

@@ -111,6 +111,7 @@ class Jobs:
             queued=job.queued and (full(job.queued[0]), job.queued[1]),
             own_lock=job.own_lock and full(job.own_lock),
             wait=job.wait and replace(job.wait, done=job.wait.done and full(job.wait.done)),
+            will=job.will and replace(job.will, place=full(job.will.place)),
         )
         held = [(need.path, need.kind == LOCK) for need in job.needs if need.kind != RATE]
         held += [(job.own_lock, True)] if job.own_lock else []
@@ -146,6 +147,7 @@ class Jobs:
             owner=self._core._owner_with_label(label),
             permits=tuple(replace(held, path=full(held.path)) for held in job.permits),
             own_lock=job.own_lock and full(job.own_lock),
+            will=job.will and replace(job.will, place=full(job.will.place)),
         )
         held = [(path, path == job.own_lock) for path in job.held_paths]
         parts: list[Part] = []
@@ -203,7 +205,7 @@ class Jobs:
 
     async def _undo(self, taken: Taken | Blocked) -> None:
         if isinstance(taken, Taken):
-            await self._release(taken.parts, 0, None, None, wait=False)
+            await self._release(taken.parts, 0, None, None, succeeded=False, wait=False)
 
     def release(
         self,
@@ -212,22 +214,31 @@ class Jobs:
         quarantine: float = 0,
         done: tuple[str, float] | None = None,
         served: Moment | None = None,
+        succeeded: bool = False,
         wait: bool,
         wait_s: float | None = None,
     ) -> None:
         """Release what is still held of these parts, even if the caller is interrupted.  Raises as `DistributedLock.release` does.
 
         The first part is released with `quarantine` and `served` if it is a lock, and with the path and the TTL of the job's mark.
+        `succeeded`: the job has ended with success, which ends the report of lost runs with its subject (`lost_runs`).
         `wait_s`: raise `OutcomeUnknown` after so many seconds.  The release goes on.
         """
         quarantine_ms = arguments.closed_ms("quarantine", quarantine)
-        release = partial(self._release, parts, quarantine_ms, done, served, wait=wait)
+        release = partial(self._release, parts, quarantine_ms, done, served, succeeded=succeeded, wait=wait)
         if wait and wait_s is not None:
             release = partial(with_timeout, self._core, release, wait_s)
         self._client.run(release, finish=True, wait=wait)
 
     async def _release(
-        self, parts: Sequence[Part], quarantine_ms: int, done: tuple[str, float] | None, served: Moment | None, *, wait: bool
+        self,
+        parts: Sequence[Part],
+        quarantine_ms: int,
+        done: tuple[str, float] | None,
+        served: Moment | None,
+        *,
+        succeeded: bool,
+        wait: bool,
     ) -> None:
         driver, answers, lost = self._core.driver(), [], None
         for part in _in_release_order(parts):
@@ -238,9 +249,9 @@ class Jobs:
             elif self._needs_release(path, grant.token):
                 is_first = part is parts[0]
                 release: Any = (
-                    LockRelease(path, grant.token, quarantine_ms * is_first, served if is_first else None)
+                    LockRelease(path, grant.token, quarantine_ms * is_first, served if is_first else None, succeeded)
                     if part.is_lock
-                    else SemaphoreRelease(path, grant.token)
+                    else SemaphoreRelease(path, grant.token, succeeded)
                 )
                 if done is not None and is_first:
                     release = ReleaseFor(release, self._core.full_path(done[0]), max(1, round(1000 * done[1])))

@@ -3,7 +3,7 @@
 - `unions`: the one list of all commands, operations, results, queries, answers and changes.
 - `base`: types that several files share.
 - `locks`, `values`, `counters`, `semaphores`, `limiters`, `read_write`, `barriers`, `elections`, `groups`, `remote_calls`,
-  `bus`, `topics`, `parking`: all records of one resource.
+  `bus`, `topics`, `parking`, `jobs`, `pending`, `lost_runs`: all records of one resource.
 - `commands`: sessions and the log itself.  `operations`, `results`, `queries`: what belongs to no single resource.
 - `streams`: subscriptions and announcements.  `revocations`: locks and leaderships that are taken away from a process.
 - `messages`: the messages between client and server.

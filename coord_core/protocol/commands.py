@@ -6,6 +6,7 @@ import msgspec
 
 from coord_core.protocol.access import RecordCredentials
 from coord_core.protocol.base import PATH_BYTES_MAX, CommandStruct, Owner
+from coord_core.protocol.lost_runs import EndDoubt
 from coord_core.protocol.revocations import EndRevocation
 from coord_core.types import AttachmentId, FencingToken, NodeId, SessionId
 
@@ -192,7 +193,7 @@ class ClearLostWrites(CommandStruct, frozen=True, tag=21):
 
 #: Commands that only the leader may propose.  A client that sends one is refused.
 LEADERS_OWN: frozenset[type] = frozenset(
-    {ExpireSession, EndRevocation, Tick, SetMachineVersion, RecordLostWrites, RecordCredentials}
+    {ExpireSession, EndRevocation, EndDoubt, Tick, SetMachineVersion, RecordLostWrites, RecordCredentials}
 )
 
 

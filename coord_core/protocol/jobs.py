@@ -6,6 +6,7 @@ A job's *turn* is a delivery of its lot (`parking`), and claims the room for a s
 import msgspec
 
 from coord_core.protocol.base import AnswerStruct, Moment, OperationStruct, Owner, QueryStruct, ResultStruct
+from coord_core.protocol.lost_runs import Will
 from coord_core.protocol.parking import GRACE_MS_DEFAULT
 from coord_core.protocol.semaphores import PERMITS_MAX
 from coord_core.types import FencingToken, SessionId
@@ -110,6 +111,8 @@ class AcquireAll(OperationStruct, frozen=True, tag=46):
     #: `queued` is the key and the ticket of a call (`pending`).  Refuse the job if a later call has replaced it.  A grant ends that
     #: pending call even without this.
     in_order: bool = False
+    #: The record to leave if the session ends before the job has released its holds.  None: no record.
+    will: Will | None = None
 
     @property
     def held_paths(self) -> list[str]:
@@ -142,6 +145,7 @@ class Retake(OperationStruct, frozen=True, tag=56):
     #: As in `AcquireAll`.
     own_lock: str = ""
     checks_label: bool = False
+    will: Will | None = None
 
     @property
     def held_paths(self) -> list[str]:

@@ -114,6 +114,8 @@ class LockRelease(OperationStruct, frozen=True, tag=2):
     quarantine_ms: int = 0
     #: The holder has finished, and has done the work of all jobs that were called before this moment: see `AcquireAll.called`.
     served: Moment | None = None
+    #: The job that holds it has succeeded.  That ends the report of earlier runs with its subject (`lost_runs`).
+    succeeded: bool = False
 
 
 class Granted(ResultStruct, frozen=True, tag=5):

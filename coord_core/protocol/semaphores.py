@@ -53,6 +53,8 @@ class SemaphoreRelease(OperationStruct, frozen=True, tag=22):
 
     path: str
     token: FencingToken
+    #: As in `LockRelease`.
+    succeeded: bool = False
 
 
 class SemaphoreSetLimit(OperationStruct, frozen=True, tag=23):

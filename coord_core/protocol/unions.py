@@ -21,6 +21,7 @@ from coord_core.protocol import (
     jobs,
     limiters,
     locks,
+    lost_runs,
     operations,
     parking,
     pending,
@@ -96,6 +97,9 @@ Operation = (
     | pending.TakeCalls
     | pending.SettleCalls
     | pending.ResendCalls
+    | lost_runs.WithdrawRuns
+    | lost_runs.SettleRuns
+    | lost_runs.DismissRuns
     | streams.Subscribe
     | streams.Unsubscribe
     | operations.AcquireFor
@@ -138,6 +142,7 @@ Result = (
     | pending.CallRefused
     | pending.CallsTaken
     | pending.CallsChanged
+    | lost_runs.RunsChanged
     | streams.Subscribed
     | streams.Joined
     | streams.Updated
@@ -177,6 +182,8 @@ Query = (
     | pending.PendingList
     | pending.PendingScan
     | pending.OutboxInfo
+    | lost_runs.LostRunList
+    | lost_runs.DueRunList
     | queries.PathInfo
     | queries.SessionInfo
 )
@@ -206,6 +213,7 @@ Answer = (
     | pending.PendingKey
     | pending.PendingPage
     | pending.OutboxState
+    | lost_runs.LostRunPage
     | queries.PathState
     | queries.SessionState
     | results.Failed
@@ -270,6 +278,8 @@ FREEING: frozenset[type] = frozenset(
         parking.ParkingRelease,
         pending.DeleteCall,
         pending.SettleCalls,
+        lost_runs.WithdrawRuns,
+        lost_runs.SettleRuns,
         streams.Unsubscribe,
         operations.Cancel,
         operations.ReleaseFor,
@@ -331,6 +341,7 @@ Command = (
     | commands.RecordLostWrites
     | commands.ClearLostWrites
     | revocations.EndRevocation
+    | lost_runs.EndDoubt
     | access.AddAccess
     | access.RevokeAccess
     | access.RecordCredentials

@@ -253,12 +253,13 @@ Need ignores_group
 """
 
 _VERSION_7 = """
-Retake owner permits lost own_lock checks_label
+Retake owner permits lost own_lock checks_label will
 HeldPermits path amount limit token
 Moment clock clock_us wall_us
-LockRelease served
+LockRelease served succeeded
+SemaphoreRelease succeeded
 ParkingSettle path done stalled
-AcquireAll called in_order
+AcquireAll called in_order will
 ValueSet unless_exist until_taken
 TopicCommit token
 TopicRelease token
@@ -291,6 +292,14 @@ SemaphoreInfo skip
 ReadWriteInfo skip
 BarrierInfo skip
 ParkedList skip
+Will place id subject summary note
+EndDoubt session
+WithdrawRuns path sessions
+SettleRuns path announced withdrawn
+DismissRuns path tokens
+RunsChanged count has_more
+LostRunList path after subject runs_max
+DueRunList path after
 """
 
 INTRODUCED: Mapping[int, str] = {

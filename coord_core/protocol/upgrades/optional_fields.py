@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from coord_core.protocol.jobs import AcquireAll
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
+from coord_core.protocol.semaphores import SemaphoreRelease
 from coord_core.protocol.topics import TopicAppend, TopicCommit, TopicCreate, TopicPublish, TopicRelease
 from coord_core.protocol.unions import Call
 from coord_core.protocol.values import ValueSet
@@ -21,9 +22,11 @@ def without_optional_fields[T](record: T) -> T:
         case ReleaseFor():
             return replace(record, release=without_optional_fields(record.release))
         case LockRelease():
-            return replace(record, served=None)
+            return replace(record, served=None, succeeded=False)
+        case SemaphoreRelease():
+            return replace(record, succeeded=False)
         case AcquireAll():
-            return replace(record, called=(), in_order=False)
+            return replace(record, called=(), in_order=False, will=None)
         case TopicCommit() | TopicRelease():
             return replace(record, token=0)
         case ValueSet():
