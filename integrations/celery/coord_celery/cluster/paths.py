@@ -16,6 +16,7 @@
 /celery/apps/<app>/report                DistributedValue, the lengths of the queues (`watching/reports/queues.py`)
 /celery/apps/<app>/porter                DistributedLock of the worker that sends waiting tasks; the others stand by in its queue
 /celery/apps/<app>/outbox-<digest>       DistributedLock of the worker that sends the pending calls of a project
+/celery/apps/<app>/lost                  the records of the runs that were lost with their worker (`lost/`)
 /celery/outbox                           the pending calls that dispatchers have to send
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`cluster/revoked.py`)
@@ -210,6 +211,11 @@ def name_of_app(app_name: str | None) -> str:
 def lot_path(app_name: str | None) -> str:
     """Return the path of the parking lot for an app's tasks."""
     return app_path(app_name, "waiting")
+
+
+def lost_path(app_name: str | None) -> str:
+    """Return the place of an app's lost runs."""
+    return app_path(app_name, "lost")
 
 
 def replies_path(task_id: str) -> str:
