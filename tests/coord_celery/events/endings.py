@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 import time
 
 from celery.exceptions import Ignore, Reject
@@ -24,3 +25,5 @@ def end(self, how):
             time.sleep(3600)
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
+        case "exit":
+            sys.exit(3)

@@ -49,6 +49,7 @@ OF_WORKERS = (
     "celery.worker.request:Request._eta_timer_entry",
     "celery.worker.request:Request._eventer",
     "celery.worker.request:Request._on_ack",
+    "celery.worker.request:Request._worker_lost_info",
     "celery.worker.request:Request.acknowledge",
     "celery.worker.request:Request.on_accepted",
     "celery.worker.request:Request.on_failure",

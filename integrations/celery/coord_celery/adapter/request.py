@@ -10,6 +10,8 @@ The class does up to four things for a task (`Duties`):
 It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis
 (`brokers/redis/adapter/faults.py`).  And it reports a task as revoked if the process that should run it has found that out
 (`Revoked`).  If coord has killed the task's process, the task's `WorkerLostError` says so, unless the task is sent again.
+
+For an error of the worker's main process, Celery's event `task-failed` has the name of billiard's wrapper.  Here it gets the error.
 """
 
 import contextlib
@@ -27,6 +29,7 @@ from celery import Task
 from celery.exceptions import Ignore, Reject, Retry, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker import state as worker_state
+from kombu.utils.encoding import safe_repr
 
 from coord_celery.adapter.tracer import Stop, attached_to, stop_in
 from coord_celery.brokers.redis.adapter.faults import has_redis_failed_task
@@ -46,6 +49,9 @@ UNREPORTED_END = "coord_unreported_end"
 
 #: For how long the event loop may sleep while an acknowledgement waits, in seconds.
 _NEXT_ROUND_S = 0.002
+
+#: The field `exception` of an event for which Celery has not unwrapped the error.
+_WRAPPER_TEXT = "ExceptionWithTraceback()"
 
 #: Errors that end a task's body.  Celery reports them in the same way as its internal errors.
 _ENDS_OF_THE_BODY = (Reject, Terminated, TimeLimitExceeded, WorkerLostError, SystemExit, KeyboardInterrupt)
@@ -162,6 +168,8 @@ class CoordRequest:
     _recording: Recording | None = None
     _observation: Observation | None = None
     _details: Any = None
+    #: The error whose failure Celery is reporting.
+    _error: BaseException | None = None
     #: When a pool process has accepted the task, on the clock `time.monotonic`.
     _accepted_s = 0.0
 
@@ -229,6 +237,9 @@ class CoordRequest:
         elif type == "task-succeeded" and self.coord_duties.lost_after_success is not None:
             self.coord_duties.lost_after_success(self)  # only a lost process reports no runtime
 
+        if fields.get("exception") == _WRAPPER_TEXT and self._error is not None:
+            fields["exception"] = safe_repr(self._error)  # type: ignore[no-untyped-call]
+
         if self._observation is not None:
             if type == "task-revoked":
                 self._observation.revoked(expired=bool(fields.get("expired")))
@@ -241,8 +252,10 @@ class CoordRequest:
             self._recording.send_event(partial(send, type, **fields), type, details, self.worker_pid)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
-        if self._observation is not None and not soft:
-            self._observation.ended(TimeLimitExceeded(timeout), None)
+        if not soft:
+            self._error = TimeLimitExceeded(timeout)
+            if self._observation is not None:
+                self._observation.ended(self._error, None)
         super().on_timeout(soft, timeout)  # type: ignore[misc]
 
     def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
@@ -254,7 +267,7 @@ class CoordRequest:
         stop = self._stop_behind(exc_info)
         if stop is not None and stop_in(exc_info) is None:
             exc_info = _failure_with(WorkerLostError(stop.text))
-        error = _error_of(exc_info)
+        error = self._error = _error_of(exc_info)
         token = is_reporting_stop.set(stop is not None)
         try:
             if isinstance(error, Revoked):
@@ -273,6 +286,7 @@ class CoordRequest:
             return super().on_failure(exc_info, *args, **options)  # type: ignore[misc]
         finally:
             is_reporting_stop.reset(token)
+            self._error = None  # its traceback refers to this request
             if self._is_deferred and not (self._already_cancelled or self.acknowledged):
                 self.acknowledge()
             if self._recording is not None:
@@ -282,6 +296,12 @@ class CoordRequest:
                 looks_internal = exc_info.internal or not options.get("return_ok")
                 is_internal = looks_internal and not isinstance(error, _ENDS_OF_THE_BODY)
                 self._observation.ended(error, self._details, is_internal=is_internal)
+
+    def _worker_lost_info(self, exc: BaseException) -> Any:
+        """Celery reports a task that has called `sys.exit` as a lost process."""
+        exc_info = super()._worker_lost_info(exc)  # type: ignore[misc]
+        self._error = _error_of(exc_info)
+        return exc_info
 
     @property
     def store_errors(self) -> bool:

@@ -7,6 +7,7 @@ calls       records the calls that a publisher has sent, and its duplicates
 logs        records the warnings and errors that a worker and its tasks log
 buffer      the bounded queue from Celery's event loop to the recorder
 recorder    the thread that publishes events to the topic; with "sync", a message is acknowledged when its last event is durable
+losses      publishes `task-failed` for a run that was lost with its worker
 handover    at a shutdown, hands the events that are not published yet to the broker
 dispatcher  Celery's event dispatcher, which also passes events to the recorder
 bootsteps   the bootsteps that add these to a worker

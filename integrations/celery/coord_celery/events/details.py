@@ -60,6 +60,9 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     #: Why the task was skipped, or sent back to the broker.
     reason: str = ""
 
+    #: In `task-failed`: whether another worker has published the event, because the task was lost with its own (`losses.py`).
+    lost: bool = False
+
     #: In `task-started`: the id of the process that runs the task.
     process: int = 0
 

@@ -14,6 +14,7 @@ from celery.events.receiver import EventReceiver
 
 from coord_celery.events.calling import run_to_end
 from coord_celery.events.event_types import warn_of_mistaken_types
+from coord_celery.events.losses import is_about_loss
 from coord_celery.events.records import Event, decode_strictly
 from coord_celery.events.settings import EventsSettings
 from coord_core.client.for_plugins import From
@@ -52,6 +53,16 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
         if handler:
             run_to_end(handler(event))
 
+    def _as_received(self, event: Event, recorded_at: float) -> Event:
+        """Add what Celery's receiver adds.  The time of receipt is that of the recording, so former workers do not look alive."""
+        if event["type"] == "worker-online":  # it promises a heartbeat every 2 s, but the topic has none
+            event["freq"] = _HEARTBEAT_INTERVAL_S
+        received_at = recorded_at
+        if is_about_loss(event):
+            received_at = 0  # with any other time, `State` takes the event for a heartbeat of the dead worker
+        self.event_from_message(event, now=lambda: received_at)
+        return event
+
     def consume(self, limit: int | None = None, timeout: float | None = None, **_: Any) -> Iterator[None]:
         """Call the handlers for up to `limit` events, and yield after each.  `capture` and `itercapture` use it.
 
@@ -84,10 +95,7 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
                 except ValueError as error:
                     logger.warning("event receiver: skipped a message: %s", error)
                     continue
-                if event["type"] == "worker-online":  # it promises a heartbeat every 2 s, but the topic has none
-                    event["freq"] = _HEARTBEAT_INTERVAL_S
-                # Use the time of recording as the time of receipt, so that yesterday's workers do not look alive.
-                run_to_end(self.process(*self.event_from_message(event, now=message.published_at.timestamp)))
+                run_to_end(self.process(event["type"], self._as_received(event, message.published_at.timestamp())))
                 seen += 1
                 yield
             if limit is not None and seen >= limit:

@@ -73,7 +73,7 @@ class Event(msgspec.Struct, gc=False):
     coord: Details = _NO_DETAILS
 
     def __post_init__(self) -> None:
-        # After a time limit, or the death of a pool process, Celery reports billiard's wrapper in place of the exception.
+        # Stored events of releases before 0.10 can have billiard's wrapper in place of the exception.
         if self.exception == "ExceptionWithTraceback()" and self.traceback:
             self.exception = self.traceback.rstrip('"\n').rpartition("\n")[2].removeprefix("billiard.exceptions.")
 
