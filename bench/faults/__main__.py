@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from bench.day import release
-from bench.faults.broker import Broker, Fault
+from bench.faults.broker import KILLS, Broker, Fault
 from bench.faults.cell import Cell, Column
 from bench.faults.outcome import CellOutcome
 from bench.faults.rabbitmq_broker import FaultyRabbitMQ
@@ -81,11 +81,22 @@ def format_table(outcomes: Mapping[tuple[Fault, Column], CellOutcome | None], *,
     return "\n".join(lines)
 
 
+def format_kills(outcomes: Mapping[tuple[Fault, Column], CellOutcome | None], *, labels: Mapping[Fault, str]) -> list[str]:
+    """Return a line for each killed worker with coord.  Unlike a table, it also shows a count of 0."""
+    lines = []
+    for fault in KILLS:
+        if outcome := outcomes.get((fault, Column.COORD)):
+            lines.append(f"{labels[fault]}: {len(outcome.guarded_without_outcome)} singleton or limited calls without an outcome")
+    return lines
+
+
 def print_tables(outcomes: Mapping[Cell, CellOutcome | None]) -> None:
     for name, broker in _BROKERS.items():
         table = {(cell.broker.fault, cell.column): outcome for cell, outcome in outcomes.items() if cell.broker.name == name}
         if table:
             print(f"{broker.title}\n\n{format_table(table, labels=broker.rows)}\n")
+            for line in format_kills(table, labels=broker.rows):
+                print(f"{line}\n")
 
 
 def main() -> None:

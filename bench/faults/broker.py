@@ -13,6 +13,7 @@ OUTAGE_S = 30
 class Fault(Enum):
     NONE = auto()
     KILL = auto()
+    KILL_EARLY_ACK = auto()
     DEPLOY = auto()
     OUTAGE = auto()
     RESTART = auto()
@@ -26,10 +27,13 @@ class Fault(Enum):
     NODE_KILLED = auto()
 
 
+KILLS = (Fault.KILL, Fault.KILL_EARLY_ACK)
+
 #: The first rows of each table.  The cell causes these faults itself.
 COMMON_ROWS = {
     Fault.NONE: "none",
     Fault.KILL: "a worker is killed",
+    Fault.KILL_EARLY_ACK: "a worker is killed, without `acks_late`",
     Fault.DEPLOY: "a deploy",
     Fault.OUTAGE: f"coord is down for {OUTAGE_S} s",
 }

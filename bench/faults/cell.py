@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from enum import Enum
 from pathlib import Path
 
-from celery import Celery
+from celery import Celery, states
 from coord_celery.cluster.paths import task_ids_of
 from coord_celery.pool.shared_state import process_started
 from coord_celery.waiting.parking import parking_path
@@ -57,6 +57,8 @@ class Cell:
         self._variant = {"fills_workers": broker.fault is Fault.IDLE, "outlasts_lease": broker.fault is Fault.OUTAGE}
         self._address = ""
         self._lot: ParkingLot | None = None
+        #: An app that reads the results, if the tasks store any.
+        self._results: Celery | None = None
         #: The workers and the beat: those that should be running, that have got SIGTERM, and that have exited by themselves.
         self._running: set[str] = set()
         self._terminated: set[str] = set()
@@ -72,8 +74,8 @@ class Cell:
 
             self._sleep(first_call_s + plan.FAULT_AT_S - time.time())
             fault_s = time.time()
-            states = outcome.count_states(self.journal(), now_s=fault_s)
-            logger.info("%s: calls at the fault: %s; parked: %d", self.name, states, len(self._parked()))
+            counts = outcome.count_states(self.journal(), now_s=fault_s)
+            logger.info("%s: calls at the fault: %s; parked: %d", self.name, counts, len(self._parked()))
             self._strike()
             append(Period("fault", start_s=fault_s, end_s=time.time()), self.folder / JOURNAL)
 
@@ -88,6 +90,7 @@ class Cell:
                 planned=plan.calls(**self._variant),
                 has_limits=self._has_coord,
                 pending=self.broker.remaining_names() | self._parked(),
+                failed=self._failed(),
                 ended_processes=self._ended,
                 hung_processes=hung,
             )
@@ -97,6 +100,8 @@ class Cell:
 
     def _start(self, cleanup: ExitStack) -> None:
         settings = {"task_acks_late": True, **self.broker.start(self.folder, cleanup)}
+        if self.broker.fault is Fault.KILL_EARLY_ACK:
+            settings |= {"task_acks_late": False, "result_backend": self._make_backend()}
         self._supervisor.environment["FAULTS_SETTINGS"] = json.dumps(settings)
         cleanup.callback(self._supervisor.kill_all)
         if self._has_coord:
@@ -106,6 +111,21 @@ class Cell:
         self._start_beat()
         self.broker.prepare()
         until(lambda: self.journal().all(Due), f"the beat publishes; see {self._supervisor.log(BEAT)}")
+
+    def _make_backend(self) -> str:
+        """Return the URL of a result backend that needs no server."""
+        folder = self.folder.resolve() / "results"
+        folder.mkdir()
+        url = f"file://{folder}"
+        self._results = Celery(plan.APP_NAME, backend=url, set_as_current=False)
+        return url
+
+    def _failed(self) -> set[str]:
+        """Return the calls that have not ended, and whose result says that they have failed."""
+        if self._results is None:
+            return set()
+        backend = self._results.backend
+        return {name for name in outcome.not_ended(self.journal()) if backend.get_state(name) == states.FAILURE}
 
     def _start_coord(self, cleanup: ExitStack) -> None:
         host, port = cleanup.enter_context(reserve("127.0.0.1")).getsockname()
@@ -139,7 +159,7 @@ class Cell:
         match self.broker.fault:
             case Fault.NONE:
                 pass
-            case Fault.KILL:
+            case Fault.KILL | Fault.KILL_EARLY_ACK:
                 self._kill("worker-a0")
                 self._sleep(5)
                 self._start_worker("worker-b0")
@@ -214,7 +234,8 @@ class Cell:
         return idle_s > _PLAIN_STALL_S
 
     def _has_open_work(self, journal: Journal) -> bool:
-        return any([outcome.not_ended(journal), outcome.due_never_ran(journal), self._parked(), self.broker.has_leased_messages()])
+        open_calls = outcome.not_ended(journal) - self._failed()
+        return any([open_calls, outcome.due_never_ran(journal), self._parked(), self.broker.has_leased_messages()])
 
     def _shut_down(self) -> set[str]:
         """Send SIGTERM to the workers.  Kill and return the workers and the beat that do not exit in time."""

@@ -18,6 +18,7 @@ class CellOutcome:
     """The sets have names of calls, due times or processes.  bench/README.md defines each."""
 
     not_ended: Set[str]
+    failed: Set[str]
     ran_twice: Set[str]
     copies_left: Set[str]
     overlapping: Set[str]
@@ -30,9 +31,15 @@ class CellOutcome:
     delay_s_max: float
     plain_delay_s_max: float
 
+    @property
+    def guarded_without_outcome(self) -> set[str]:
+        """The singleton and limited calls that have neither succeeded nor failed."""
+        return {name for name in self.not_ended if not plan.is_plain(name)}
+
     def problems(self) -> dict[str, Set[str]]:
         by_label = {
             "not ended": self.not_ended,
+            "failed": self.failed,
             "ran twice": self.ran_twice,
             "copies left": self.copies_left,
             "overlaps": self.overlapping,
@@ -64,14 +71,19 @@ def evaluate(
     planned: Sequence[plan.FaultCall],
     has_limits: bool,
     pending: Set[str],
+    failed: Set[str],
     ended_processes: Set[str],
     hung_processes: Set[str],
 ) -> CellOutcome:
-    """`pending`: the calls and due times that still have a message in the broker or in the cluster."""
+    """`pending`: the calls and due times that still have a message in the broker or in the cluster.
+
+    `failed`: the calls whose result is FAILURE.
+    """
     runs_by_due_time = Counter(run.name for run in journal.all(DueRan))
     delays = _delays(journal)
     return CellOutcome(
-        not_ended=not_ended(journal),
+        not_ended=not_ended(journal) - failed,
+        failed=failed,
         ran_twice=evaluation.doubled(journal),
         copies_left=pending & {*evaluation.succeeded(journal), *runs_by_due_time},
         overlapping=_overlapping(journal, has_limits=has_limits),

@@ -11,8 +11,8 @@ import coord_core
 from bench.day.journal import Call, Due, DueRan, Ended, Journal, Period, Received, Started, WorkerKilled
 from bench.day.release import Release
 from bench.faults import outcome, plan
-from bench.faults.__main__ import format_table, select_rows
-from bench.faults.broker import COMMON_ROWS, Fault
+from bench.faults.__main__ import format_kills, format_table, select_rows
+from bench.faults.broker import COMMON_ROWS, KILLS, Fault
 from bench.faults.cell import Cell, Column
 from bench.faults.gateway import Gateway
 from bench.faults.rabbitmq_broker import FaultyRabbitMQ
@@ -47,12 +47,13 @@ def run(name, start_s, end_s):
     return [Started(name, retries=0, at_s=start_s, worker="a"), Ended(name, start_s=start_s, end_s=end_s)]
 
 
-def evaluate(*entries, has_limits=True, pending=(), beat_stop_s=0, ended=(), hung=()):
+def evaluate(*entries, has_limits=True, pending=(), failed=(), beat_stop_s=0, ended=(), hung=()):
     return outcome.evaluate(
         Journal([*entries, Period(outcome.BEAT, start_s=0, end_s=beat_stop_s)]),
         planned=plan.calls(),
         has_limits=has_limits,
         pending=set(pending),
+        failed=set(failed),
         ended_processes=set(ended),
         hung_processes=set(hung),
     )
@@ -98,12 +99,15 @@ def check_cell(broker, folder, *, timeout_s=180):
     assert outcome.BEAT not in found.ended_processes
     if broker.fault is not Fault.READONLY:  # Celery ends each worker that gets this error
         assert not found.ended_processes
-    if len(found.ended_processes) < plan.WORKERS:
+    assert bool(found.failed) == (broker.fault is Fault.KILL_EARLY_ACK)
+    if broker.fault is Fault.KILL_EARLY_ACK:
+        assert not found.guarded_without_outcome
+    elif len(found.ended_processes) < plan.WORKERS:
         # As in plain Celery, Redis keeps the plain tasks of a lost connection until its visibility timeout.
         assert all(isinstance(broker, FaultyRedis) and plan.is_plain(name) for name in found.not_ended)
     if broker.fault in COMMON_ROWS:
         assert not found.not_sent
-    if broker.fault in COMMON_ROWS.keys() - {Fault.KILL}:
+    if broker.fault in COMMON_ROWS.keys() - set(KILLS):
         assert not found.not_ended
         assert not found.due_never_ran
     if broker.fault in (Fault.NONE, Fault.ALARM):
@@ -287,6 +291,14 @@ def test_stopped_run_counts_as_a_second_run_and_as_a_delay():
     assert evaluate(sent(FIRST), *stopped).not_ended == {FIRST}
     found = evaluate(sent(FIRST), *stopped, *run(FIRST, 50, 70))
     assert (found.not_ended, found.ran_twice, found.delay_s_max) == (set(), {FIRST}, 50)
+
+
+def test_guarded_call_has_an_outcome_if_it_has_succeeded_or_failed():
+    succeeded, failed, silent = names("singleton")[:3]
+    found = evaluate(*map(sent, (FIRST, succeeded, failed, silent)), *run(succeeded, 3, 4), failed=[failed])
+    assert (found.not_ended, found.failed) == ({FIRST, silent}, {failed})
+    lines = format_kills({(Fault.KILL, Column.COORD): found}, labels=COMMON_ROWS)
+    assert lines == ["a worker is killed: 1 singleton or limited calls without an outcome"]
 
 
 def test_table_shows_only_counts_above_zero():
