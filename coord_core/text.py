@@ -9,6 +9,7 @@ import math
 import pwd
 import re
 import shlex
+from collections.abc import Mapping
 from contextlib import suppress
 from gettext import NullTranslations
 
@@ -45,18 +46,31 @@ def escaped_command(command: str) -> str:
     r"""Return a command as one line that means the same to a shell.  Its arguments must be quoted as `shlex` does it.
 
     With `escaped`, a newline in a name would become `'a\nb'`, which is another name.  This returns `'a'$'\x0a''b'`.
+    It also spells out invisible characters and unusual spaces, which copying can change, and the backquote, which ends a command
+    inside a sentence.
     """
 
-    def as_bytes(found: re.Match[str]) -> str:
-        return "'$'" + "".join(f"\\x{byte:02x}" for byte in found[0].encode(errors="surrogateescape")) + "''"
+    def spelled(character: str) -> str:
+        if character.isprintable() and character != "`":
+            return character
+        return "'$'" + "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape")) + "''"
 
-    return _UNSAFE_CHARACTERS.sub(as_bytes, command)
+    return "".join(map(spelled, command))
 
 
-def command_line(command: str, *arguments: str) -> str:
-    """Return a command for people to copy.  None of the arguments is read as an option, or changed by a shell."""
-    end_of_options = ["--"] if any(argument.startswith("-") for argument in arguments) else []
-    return escaped_command(shlex.join([*command.split(), *end_of_options, *arguments]))
+def command_line(command: str, *arguments: str, options: Mapping[str, object] | None = None) -> str:
+    """Return a command for people to copy.  None of the arguments is read as an option, or changed by a shell.
+
+    `options`: the value of each option; True for a flag.
+    """
+    option_words = []
+    for option, value in (options or {}).items():
+        option_words += [option] if value is True else [option, str(value)]
+
+    words = [*arguments, *option_words]
+    if any(argument.startswith("-") for argument in arguments):
+        words = [*option_words, "--", *arguments]
+    return escaped_command(shlex.join([*command.split(), *words]))
 
 
 def escape_log(name: str) -> None:

@@ -19,7 +19,7 @@ from click.core import ParameterSource
 from coord_core.cli.durations import DURATION
 from coord_core.cli.exits import CommandFailed, Exit, exit_of, hint_of
 from coord_core.cli.output import FORMATS, OUTPUT_HELP
-from coord_core.cli.settings import Settings, color_wanted
+from coord_core.cli.settings import EXACT_NAMES_HELP, NAMESPACE_HELP, Settings, color_wanted
 from coord_core.cli.standard_files import escape_unprintable, open_missing
 from coord_core.errors import CoordError, InvalidConfig, Unavailable
 from coord_core.system.spool import drain_stderr
@@ -141,8 +141,8 @@ Examples:
     envvar=("COORD_URL", "COORD_ADMIN_URL"),
     help="URL of the cluster: coord://HOST:PORT,HOST:PORT/NAMESPACE  [env: COORD_URL, COORD_ADMIN_URL; default: coord://127.0.0.1:7400]",
 )
-@click.option("-n", "--namespace", help="Namespace of all names; overrides the one in the URL.")
-@click.option("--exact-names", is_flag=True, help="Accept names that seem to have a typo, such as a blank at the end.")
+@click.option("-n", "--namespace", help=NAMESPACE_HELP)
+@click.option("--exact-names", is_flag=True, help=EXACT_NAMES_HELP)
 @click.option("-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help=OUTPUT_HELP)
 @click.option("--timeout", type=DURATION, help="Maximum time for one request.  [default: the URL's timeout, or 10s]")
 @click.option(

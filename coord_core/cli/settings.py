@@ -11,6 +11,9 @@ import click
 from coord_core.cli.output import FORMATS, OUTPUT_HELP
 from coord_core.text import escaped
 
+NAMESPACE_HELP = "Namespace of all names; overrides the one in the URL."
+EXACT_NAMES_HELP = "Accept names that seem to have a typo, such as a blank at the end."
+
 
 @dataclass(slots=True)
 class Settings:
@@ -74,6 +77,23 @@ def output_option[F: Callable[..., Any]](command: F) -> F:
         callback=_override_output,
         help=OUTPUT_HELP,
     )(command)
+
+
+def _override_namespace(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        settings_of(ctx).namespace = value
+
+
+def _accept_exact_names(ctx: click.Context, _param: click.Parameter, is_given: bool) -> None:
+    settings_of(ctx).exact_names |= is_given
+
+
+def name_options[F: Callable[..., Any]](command: F) -> F:
+    """Accept `-n` and `--exact-names` after the command, too, where the console's commands have them."""
+    common: dict[str, Any] = {"expose_value": False, "is_eager": True}
+    namespace = click.option("-n", "--namespace", callback=_override_namespace, help=NAMESPACE_HELP, **common)
+    exact_names = click.option("--exact-names", is_flag=True, callback=_accept_exact_names, help=EXACT_NAMES_HELP, **common)
+    return namespace(exact_names(command))
 
 
 def color_wanted(no_color: bool) -> bool:

@@ -8,7 +8,6 @@ fails, a second record has the error.  The nodes also write to their audit log w
 """
 
 import asyncio
-import shlex
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -41,6 +40,8 @@ ACTION_TIMEOUT_S = 5.0
 AUDIT_TIMEOUT_S = 5.0
 #: Maximum length of the visitor's address, because a proxy can report any text as the address.
 _ADDRESS_LENGTH_MAX = 60
+#: The reason in a command for copying.
+COMMAND_REASON = "by an operator"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,7 @@ class Proposal:
     consequences: Sequence[str]
     #: The text of the button.
     button: str
-    #: The equivalent `coord` command.  REASON is a placeholder for the reason.
+    #: The equivalent command, which works as it is; empty if there is none.
     command: str
     #: The page to which the visitor returns.
     back: str
@@ -120,7 +121,7 @@ async def break_lock(visit: Visit) -> Proposal:
             return f"The lock {name} was taken from {who}, which may work until it learns of that."
         return f"The lock {name} was taken from {who}."
 
-    command = f"coord locks break {shlex.quote(name)} --token {token} --reason REASON"
+    command = visit.command("coord locks break", name, options={"--token": token, "--reason": COMMAND_REASON})
     button = "Break the lock" if state.holder else "Open the lock"
     times = {"": "When its holder has stopped, or its lease has ended", "force": "At once: its holder does not run any more"}
     when = Choice("when", "When", times, is_optional=True)
@@ -198,7 +199,7 @@ async def transfer_election(visit: Visit) -> Proposal:
             "The next one leads when that is done, or when the lease of the present leader has ended.",
         ),
         "Hand on the leadership",
-        f"coord elections transfer {shlex.quote(name)}",
+        visit.command("coord elections transfer", name),
         visit.link("/elections/show", name=name),
         act,
         "ElectionTransfer",
@@ -240,7 +241,7 @@ async def seek(visit: Visit) -> Proposal:
             consumer,
         ),
         "Set the position",
-        command_line("coord topic seek", name, group, str(next(iter(skip_one), "latest"))),
+        visit.command("coord topic seek", name, group, str(next(iter(skip_one), "latest"))),
         visit.link("/topics/show", name=name),
         act,
         "TopicCommit",
@@ -280,7 +281,7 @@ async def call_next(visit: Visit) -> Proposal:
             "after all, it has its old place.",
         ),
         "Run the next one",
-        command_line("coord parking call-next", name, key),
+        visit.command("coord parking call-next", name, key),
         visit.link("/work/parked", name=name),
         act,
         "CallNext",
@@ -302,7 +303,7 @@ async def drop_piece(visit: Visit) -> Proposal:
         f"Drop {piece}?",
         (f"This piece of work waits for {awaited}. It is deleted, and never runs.", "Programs that wait for its result get none."),
         "Drop it",
-        command_line("coord parking drop", name, key, piece),
+        visit.command("coord parking drop", name, key, piece),
         visit.link("/work/parked", name=name, key=key),
         act,
         "Unpark",
@@ -358,7 +359,7 @@ async def remove_node(visit: Visit) -> Proposal:
             f"The cluster then has {len(left)} nodes ({', '.join(left)}), and {tolerates}." if left else "It is the last node.",
         ),
         "Remove the node",
-        f"coord members remove {shlex.quote(name)}",
+        command_line("coord members remove", name),
         visit.link("/"),
         act,
         "RemoveMember",

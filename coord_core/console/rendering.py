@@ -19,7 +19,7 @@ from markupsafe import Markup, escape
 from coord_core.access import Role
 from coord_core.health.explain import process_text
 from coord_core.protocol.base import Owner
-from coord_core.text import escaped, escaped_command, plural, show_duration
+from coord_core.text import command_line, escaped, escaped_command, plural, show_duration
 
 _FOLDER = Path(__file__).parent
 #: The content and media type of each static file, by name.
@@ -146,7 +146,7 @@ _environment = Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-_environment.globals.update(Role=Role)
+_environment.globals.update(Role=Role, command_line=command_line)
 _environment.filters.update(
     name=name,
     duration=show_duration,

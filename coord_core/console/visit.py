@@ -18,6 +18,7 @@ from typing import Any
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 
+from coord_core import typos
 from coord_core.access import Role, covering
 from coord_core.client.for_plugins import AsyncClient
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S, FRESH_S, Answers, Outdated
@@ -41,6 +42,7 @@ from coord_core.errors import (
 from coord_core.health.document import document
 from coord_core.health.report import ClusterReport
 from coord_core.health.verdict import Verdict, judge
+from coord_core.text import command_line
 
 #: Timeout of the status request to each node.  A node that hangs takes this long.
 STATUS_TIMEOUT_S = 1.0
@@ -192,6 +194,16 @@ class Visit:
     def given(self, name: str, default: str = "") -> str:
         """Return a field of the URL's query."""
         return self.request.query_params.get(name, default)
+
+    def command(self, command: str, name: str, *arguments: str, options: Mapping[str, object] | None = None) -> str:
+        """Return a `coord` command for the resource `name`.  It names its namespace, because the visitor's URL may have another."""
+        namespace = self.client.namespace
+        if typos.in_namespace(namespace, is_encoded=False):  # the option would refuse it
+            namespace, name = "", namespace + name
+        name_options: dict[str, object] = {"-n": namespace or "/"}
+        if typos.in_name(name):
+            name_options["--exact-names"] = True
+        return command_line(command, name, *arguments, options={**(options or {}), **name_options})
 
     def link(self, path: str, **query: object) -> str:
         """Return the address of a page."""

@@ -22,7 +22,7 @@ from coord_core.protocol.access import IN_FILE, ROLES_OF_PEOPLE, TokenExpiry
 from coord_core.protocol.commands import SESSIONS_MAX
 from coord_core.protocol.members import START_EMPTY
 from coord_core.protocol.messages import AWAITS_LEADER, CHECK_IT, DatabaseProblem, NodeStatus
-from coord_core.text import show_duration
+from coord_core.text import command_line, show_duration
 
 #: A node with this share of its maximum number of clients is reported, and a cluster with this share of its sessions.
 NEARLY_FULL_SHARE = 0.9
@@ -410,7 +410,7 @@ def _check_node_copies(facts: _ClusterSummary) -> Iterator[Finding]:
     for name, address in {name: address for status in facts.answered for name, address in status.copies.items()}.items():
         yield Finding(
             f"a process with a copy of its data directory, which names the address {address}, calls the nodes and is refused",
-            "Stop the copy; the logs of the nodes have its IP address.  For a test or a drill, make a cluster with `coord recover`",
+            "Stop the copy; the logs of the nodes have its IP address.  For a test or a drill, see `coord recover --help`",
             WARNING,
             FindingKind.COPY,
             name,
@@ -586,7 +586,8 @@ def _check_long_outages(facts: _ClusterSummary) -> Iterator[Finding]:
     """Yield members that the leader has long been unable to reach.  A follower's word is not enough to advise a removal."""
     for name, ms in () if facts.leader is None else facts.leader.unreached_ms.items():
         if name in facts.down and ms > AWAY_MS_MAX:
-            to_do = f"If it does not come back, replace it (`coord server --replace`), or run `coord members remove {name}`"
+            removal = command_line("coord members remove", name)
+            to_do = f"If it does not come back, replace it (the server's option `--replace`), or run `{removal}`"
             yield Finding(f"no node has reached it for {show_duration(ms / 1000)}", to_do, NOTICE, FindingKind.LONG_AWAY, name)
 
 
@@ -668,7 +669,7 @@ def _lag_finding(facts: _ClusterSummary, name: str, lag: str) -> Finding:
         lag = "needs disk space for the leader's snapshot, and keeps its old messages until all new ones have arrived"
         to_do = (
             "If this does not end, enlarge its volume, or replace the node: start it on an empty data directory with "
-            "`coord server --replace`"
+            "the option `--replace`"
         )
     return Finding(f"it is not up to date: it {lag}", to_do, WARNING, FindingKind.BEHIND, name)
 
@@ -726,7 +727,7 @@ def _describe_expiry(expires_ms: int, now_ms: int) -> str:
 
 def _token_advice(token: TokenExpiry, now_ms: int) -> str:
     command = "coord tokens" if token.source == IN_FILE else "coord access"
-    expiry = "DATE" if token.role in ROLES_OF_PEOPLE else "never"
+    expiry = "90d" if token.role in ROLES_OF_PEOPLE else "never"
     advice = f"If it is still needed, run `{command} add {token.name} --expires {expiry}`"
     if token.expires_ms <= now_ms:
         advice += ", and give its clients the new token"

@@ -42,6 +42,6 @@ async def test_pages_quote_unusual_names_in_commands(nodes: Nodes, open_console)
         await client.parking("/lot").park(key, "one", b"", lock=name)
         await client.topic("/orders").publish(b"")
         await client.topic("/orders").seek(key, "earliest")
-        assert await command_at("/locks/show", name=name) == ["coord", "locks", "show", name]
-        assert (await command_at("/work/drop", name="/lot", key=key, id="one"))[2:] == ["drop", "--", "/lot", key, "one"]
-        assert (await command_at("/topics/seek", name="/orders", group=key))[2:6] == ["seek", "--", "/orders", key]
+        assert await command_at("/locks/show", name=name) == ["coord", "locks", "show", name, "-n", "/", "--exact-names"]
+        assert (await command_at("/work/drop", name="/lot", key=key, id="one"))[2:] == ["drop", "-n", "/", "--", "/lot", key, "one"]
+        assert (await command_at("/topics/seek", name="/orders", group=key))[2:8] == ["seek", "-n", "/", "--", "/orders", key]

@@ -14,7 +14,7 @@ from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import limit_option, print_resources, write_rows
 from coord_core.cli.names import ELECTION
 from coord_core.cli.output import write_json
-from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.cli.settings import Settings, name_options, output_option, pass_settings
 from coord_core.health.explain import owner_in_sentence, owner_text
 from coord_core.protocol.base import Owner
 
@@ -61,6 +61,7 @@ def ls(settings: Settings, prefix: str, limit: int | None) -> None:
 @click.argument("name", type=ELECTION)
 @click.option("--limit", type=click.IntRange(0), help="Maximum number of waiting candidates.  [default: all]")
 @output_option
+@name_options
 @pass_settings
 def show(settings: Settings, name: str, limit: int | None) -> None:
     """Show the leader and the candidates of the election NAME.
@@ -90,6 +91,7 @@ def show(settings: Settings, name: str, limit: int | None) -> None:
     help="Number of the next leader, from the column CANDIDATE of `coord elections show`.  [default: the next one]",
 )
 @click.option("--force", is_flag=True, help="Elect the next leader at once, although the present one still works for a moment.")
+@name_options
 @pass_settings
 def transfer(settings: Settings, name: str, to: int, force: bool) -> None:
     """Transfer the leadership of the election NAME to another candidate.

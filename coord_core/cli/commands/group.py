@@ -16,7 +16,7 @@ from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import print_resources, write_rows
 from coord_core.cli.names import GROUP
 from coord_core.cli.output import write_json, write_line
-from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.cli.settings import Settings, name_options, output_option, pass_settings
 from coord_core.cli.supervisor.background import LINGER_SECONDS, linger_option
 from coord_core.cli.supervisor.child import Child
 from coord_core.cli.supervisor.guard import CommandGuard
@@ -139,6 +139,7 @@ class JoinOptions:
 @group.command(epilog="Example:  coord group ls /workers -o json")
 @click.argument("name", type=GROUP, required=False)
 @output_option
+@name_options
 @pass_settings
 def ls(settings: Settings, name: str | None) -> None:
     """List the members of the group NAME, or all groups.

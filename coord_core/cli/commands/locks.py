@@ -13,7 +13,7 @@ from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import RowPrinter, command_to_continue, limit_option, print_pages, write_rows
 from coord_core.cli.names import LOCK
 from coord_core.cli.output import write_json, write_line
-from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.cli.settings import Settings, name_options, output_option, pass_settings
 from coord_core.errors import NotHolder, RequestError, RetryableError
 from coord_core.health.explain import explain, explain_last_holder, explain_pause, is_free, kind_of, owner_in_sentence, owner_text
 from coord_core.text import command_line
@@ -86,6 +86,7 @@ def ls(settings: Settings, prefix: str, contended: bool, limit: int | None, curs
 @locks.command(epilog="Example:  coord locks show /jobs/nightly -o json")
 @click.argument("name", type=LOCK)
 @output_option
+@name_options
 @pass_settings
 def show(settings: Settings, name: str) -> None:
     """Show the holders of the lock NAME, and the waiters in their order.
@@ -129,6 +130,7 @@ def show(settings: Settings, name: str) -> None:
 @locks.command(epilog="Example:  coord locks why /jobs/nightly")
 @click.argument("name", type=LOCK)
 @output_option
+@name_options
 @pass_settings
 def why(settings: Settings, name: str) -> None:
     """Explain in one sentence why the lock NAME is not free.
@@ -193,6 +195,7 @@ def forget(settings: Settings, name: str) -> None:
 @click.option("--force", is_flag=True, help="Free the lock at once.  The next holder may start while this one still works.")
 @click.option("--wait", is_flag=True, help="Wait for the holder.  This is the default.")
 @output_option
+@name_options
 @pass_settings
 def break_lock(settings: Settings, name: str, token: int, reason: str, force: bool, wait: bool) -> None:
     """Take the lock NAME away from its holder.

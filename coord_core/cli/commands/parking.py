@@ -13,7 +13,7 @@ from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import RowPrinter, limit_option, print_resources
 from coord_core.cli.names import LOT
 from coord_core.cli.output import write_json
-from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.cli.settings import Settings, name_options, output_option, pass_settings
 from coord_core.health.explain import WAIT_REASONS, owner_text
 
 if TYPE_CHECKING:
@@ -64,6 +64,7 @@ def _parked_queue_row(row: ListedLock, name: str) -> dict[str, Any]:
 @click.argument("key", required=False)
 @limit_option
 @output_option
+@name_options
 @pass_settings
 def show(settings: Settings, lot: str, key: str | None, limit: int | None) -> None:
     """Show the keys of the parking lot LOT, and the locks that they wait for.
@@ -177,6 +178,7 @@ def _show_parked_messages(settings: Settings, lot: str, key: str, limit: int | N
 @click.argument("lot", type=LOT)
 @click.argument("key")
 @output_option
+@name_options
 @pass_settings
 def call_next(settings: Settings, lot: str, key: str) -> None:
     """Skip a piece of KEY that does not take its lock, and call the next one.
@@ -203,6 +205,7 @@ def call_next(settings: Settings, lot: str, key: str) -> None:
 @click.argument("key")
 @click.argument("piece", metavar="ID")
 @output_option
+@name_options
 @pass_settings
 def drop(settings: Settings, lot: str, key: str, piece: str) -> None:
     """Delete a piece of KEY, so that it never runs.  `coord parking show LOT KEY` prints the ids.

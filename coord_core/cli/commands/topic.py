@@ -15,7 +15,7 @@ from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import limit_option, write_rows
 from coord_core.cli.names import TOPIC, TOPIC_POSITION, TOPIC_POSITION_HELP, ResourceName
 from coord_core.cli.output import write_json, write_plain
-from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.cli.settings import Settings, name_options, output_option, pass_settings
 from coord_core.cli.subscribe import subscribe
 from coord_core.errors import NotHolder, PermissionDenied
 from coord_core.text import command_line, escaped_bytes
@@ -203,6 +203,7 @@ def lag(settings: Settings, name: str) -> None:
 @click.argument("name", type=TOPIC)
 @click.argument("group")
 @click.argument("to", type=TOPIC_POSITION)
+@name_options
 @pass_settings
 def seek(settings: Settings, name: str, group: str, to: From) -> None:
     """Set the position of the consumer group GROUP in the topic NAME.
@@ -311,6 +312,7 @@ def publish(
 @click.option("--follow", is_flag=True, help="Wait for new messages, until Ctrl-C.")
 @click.option("--group", help="Read as the consumer of this group, and commit the printed messages.  Needs --follow.")
 @output_option
+@name_options
 @pass_settings
 def read(settings: Settings, name: str, from_: From, limit: int | None, follow: bool, group: str | None) -> None:
     """Print the messages of the topic NAME.

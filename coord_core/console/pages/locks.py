@@ -1,6 +1,5 @@
 """The pages about locks: their holders, their waiters, and the reason for the wait."""
 
-import shlex
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
@@ -105,9 +104,15 @@ async def lock(visit: Visit) -> Page:
         "is_internal": visit.plugins.is_internal(name),
         "notes": await visit.plugins.lock(visit, name, labels),
         "titles": await visit.plugins.titles(visit, [(name, label) for label in labels]),
-        "command": f"coord locks {'why' if is_free(state) else 'show'} {shlex.quote(name)}",
+        "command": _command_for(visit, name, state, is_rate_limiter=paused_s is None),
     }
     return Page("lock", facts)
+
+
+def _command_for(visit: Visit, name: str, state: Any, *, is_rate_limiter: bool) -> str:
+    if is_rate_limiter:
+        return ""  # no command shows one
+    return visit.command("coord locks why" if is_free(state) else "coord locks show", name)
 
 
 def _describe_last_holder(last: LastHolder | None, visit: Visit) -> Mapping[str, Any] | None:

@@ -1,6 +1,5 @@
 """The pages about elections with their candidates, and groups with their members."""
 
-import shlex
 from typing import Any
 
 from starlette.routing import Route
@@ -48,7 +47,7 @@ async def election(visit: Visit) -> Page:
         "leader": leader,
         "candidates": waiting[:LISTED_MAX],
         "is_cut": len(waiting) > LISTED_MAX,
-        "command": f"coord elections show {shlex.quote(name)}",
+        "command": visit.command("coord elections show", name),
     }
     return Page("election", facts)
 
@@ -63,7 +62,7 @@ async def group(visit: Visit) -> Page:
     name = visit.given("name")
     members = await visit.ask(("group", name), lambda client: client.group(name).members())
     rows = [{"member": each, "metadata": shown_metadata(each.metadata)} for each in members[:LISTED_MAX]]
-    facts = {"name": name, "rows": rows, "total": len(members), "command": f"coord group ls {shlex.quote(name)}"}
+    facts = {"name": name, "rows": rows, "total": len(members), "command": visit.command("coord group ls", name)}
     return Page("group", facts)
 
 

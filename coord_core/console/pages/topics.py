@@ -1,7 +1,6 @@
 """The pages about topics: the position of each consumer group, and a preview of the messages."""
 
 import asyncio
-import shlex
 from datetime import datetime
 from typing import Any
 
@@ -57,7 +56,9 @@ async def topic(visit: Visit) -> Page:
         "older": max(state.earliest, messages[0].offset - MESSAGES) if messages and messages[0].offset > state.earliest else None,
         "newer": messages[-1].offset + 1 if messages and messages[-1].offset + 1 < state.end else None,
         "start": start,
-        "command": f"coord topic read {shlex.quote(name)} --from {messages[0].offset if messages else 'earliest'} --follow",
+        "command": visit.command(
+            "coord topic read", name, options={"--from": messages[0].offset if messages else "earliest", "--follow": True}
+        ),
     }
     return Page("topic", facts)
 

@@ -12,7 +12,6 @@ from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import NotFound
 from coord_core.health.explain import WAIT_REASONS
 from coord_core.protocol.locks import ListedLock
-from coord_core.text import command_line
 
 #: Rows per table.
 ROWS = 50
@@ -51,7 +50,7 @@ async def parked(visit: Visit) -> Page:
     labels = {piece.id: visit.plugins.label_of(name, piece.id) for piece in pieces}
     lock = next((each.lock.removeprefix(visit.client.namespace) for each in state.keys if each.key == key), name)
     links = (await visit.plugins.lock(visit, lock, list(labels.values()))).links if pieces else {}
-    command = command_line("coord parking show", name, *([key] if key else []))
+    command = visit.command("coord parking show", name, *([key] if key else []))
     facts = {"name": name, "key": key, "state": state, "pieces": pieces, "command": command, "reasons": WAIT_REASONS}
     facts |= {"links": {id: links[label] for id, label in labels.items() if label in links}, "work_at": visit.plugins.work_at}
     return Page("parked", facts)

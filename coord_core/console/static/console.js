@@ -164,7 +164,7 @@ function decorate(root) {
   localize(root);
   makeSortable(root);
   if (!navigator.clipboard) return; // only with HTTPS, or on this machine
-  for (const command of root.querySelectorAll(".command:not(.incomplete)")) {
+  for (const command of root.querySelectorAll(".command")) {
     const button = root.createElement("button");
     button.type = "button";
     button.className = "quiet copy";

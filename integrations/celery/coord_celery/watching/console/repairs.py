@@ -20,7 +20,7 @@ from coord_celery.watching.monitoring.schedules import find_entry, run_now
 from coord_celery.watching.monitoring.snapshot import Gate, clear_reservation, reserved_keys
 from coord_core import errors
 from coord_core.client.for_plugins import AsyncDistributedLock, core_of, set_pause
-from coord_core.console.actions import Choice, Proposal, operator_route, visitor_as_owner
+from coord_core.console.actions import COMMAND_REASON, Choice, Proposal, operator_route, visitor_as_owner
 from coord_core.console.plugins import Button
 from coord_core.console.visit import Visit
 from coord_core.text import command_line, parse_duration, plural, show_duration
@@ -206,7 +206,7 @@ async def _free_key(visit: Visit) -> Proposal:
             'A task with on_lost="ignore" is not stopped. Outside the prefork pool, a blocking call delays the stop. The task '
             "may then run beside the next one.",
         )
-        command = f"{command_line('coord locks break', path)} --token {holder.token} --reason REASON"
+        command = visit.command("coord locks break", path, options={"--token": holder.token, "--reason": COMMAND_REASON})
         command_note = ""
         button = "Stop the task and free the key"
         request = "LockBreak"
