@@ -8,7 +8,8 @@ may see and do, and keeps all state: several consoles can run, and each can answ
 - `clients`: a client of the cluster for each access token.
 - `pages`: the pages.  `plugins`: extensions by integrations, such as the pages about Celery's tasks.
 - `menu`: the navigation.  `metrics`: the state of tasks, for Prometheus.
-- `actions`: what operators can do.  `receipts`: tells them what an action has done.
+- `actions`: the form of an operator's action.  `proposals`: the core's actions.
+- `submissions`: lets a form act once, and follows it to its end.  `receipts`: shows visitors what their actions have done.
 - `api`: the HTTP API.
 
 It needs the packages of the extra `console`.  `coord console` starts it.

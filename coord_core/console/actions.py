@@ -1,6 +1,7 @@
 """Operator actions.  An *action* first shows its consequences and asks for a reason, then runs with the visitor's access token.
 
-To add an action, write a function that returns a `Proposal`, and name it in `ACTIONS`.  Plugins use `operator_route`.
+An action is a function that returns a `Proposal`, and `operator_route` gives it its form.  `proposals` has those of the core.
+A form that is submitted twice acts once, and both requests get its receipt (`submissions`).
 
 The reason is written to an audit topic before the cluster is changed.  If that fails, nothing is done, until the visitor chooses to
 act without the record: a cluster with full disks accepts no record, but an operator must be able to remove a node.  If the action
@@ -8,36 +9,41 @@ fails, a second record has the error.  The nodes also write to their audit log w
 """
 
 import asyncio
+import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import timedelta
 from http import HTTPStatus
 from typing import Any
 
-from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from coord_core.access import Role, admin_advice
-from coord_core.client.for_plugins import AsyncDistributedLock, core_of
-from coord_core.console.audit import Recorder, topic_for
-from coord_core.console.login import form_of
-from coord_core.console.pages.sessions import find_session, number
-from coord_core.console.parked import parked_for
+from coord_core.console.audit import Recorder, logger, topic_for
+from coord_core.console.login import form_of, safe_redirect_path
 from coord_core.console.receipts import set_receipt
-from coord_core.console.visit import Page, Rights, Visit, page
-from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, OutcomeUnknown, PermissionDenied, failure_reason
-from coord_core.health.explain import owner_in_sentence
-from coord_core.protocol.administration import RemoveMember, TransferLeadership
+from coord_core.console.submissions import Attempt, Receipt, Submission, Submissions, handle_of
+from coord_core.console.visit import Page, Rights, Visit, error_page, page
+from coord_core.errors import (
+    AuthenticationFailed,
+    CoordError,
+    LostError,
+    NotHolder,
+    OutcomeUnknown,
+    PermissionDenied,
+    RetryableError,
+    failure_reason,
+)
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import REASON_BYTES_MAX
-from coord_core.text import command_line, plural, show_duration
-from coord_core.types import NodeId
+from coord_core.text import show_duration
 
 #: Some actions wait until programs have stopped.  After this time, the page responds and the action continues in the background.
 ACTION_TIMEOUT_S = 5.0
-#: Maximum time to wait for an audit record.
-AUDIT_TIMEOUT_S = 5.0
+#: Maximum time to wait for the claim of a form, and for an audit record.
+CLAIM_TIMEOUT_S = AUDIT_TIMEOUT_S = 5.0
+_RETRY_INTERVAL_S = 1.0
 #: Maximum length of the visitor's address, because a proxy can report any text as the address.
 _ADDRESS_LENGTH_MAX = 60
 #: The reason in a command for copying.
@@ -50,10 +56,12 @@ class Choice:
 
     name: str
     label: str
-    #: The text to show for each value.
+    #: The text to show for each value.  The first one is preselected, so it must be the safe one.
     options: Mapping[str, str]
     #: If set, the audit record omits the choice when its value is empty.
     is_optional: bool = False
+    #: If set, no value is safe, and this says why.  The visitor has to choose one.
+    warning: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +78,7 @@ class Proposal:
     command: str
     #: The page to which the visitor returns.
     back: str
-    #: Runs the action with the values of the choices and the reason.  Returns what it has done, in sentences for the next page.
+    #: Runs the action with the values of the choices and the reason.  Returns what it has changed, in sentences, at its end.
     act: Callable[[Mapping[str, str], str], Awaitable[str]]
     #: For the audit record: the request's name as the nodes log it, and its target.  Paths include their namespace, as in node
     #: records.
@@ -81,53 +89,11 @@ class Proposal:
     command_note: str = ""
     #: If set, the action is not possible at the moment, and this says why.
     refusal: str = ""
+    #: What the action waits for if it takes long, as the rest of the sentence "Waiting for ...".
+    waits_for: str = ""
 
 
-# --- locks, sessions and elections -----------------------------------------------------------------------------------------------
-
-
-async def break_lock(visit: Visit) -> Proposal:
-    name, token = visit.given("name"), number(visit.given("token"), "token")
-    state = await core_of(visit.client).lock_state(name, 1)
-    back = visit.link("/locks/show", name=name)
-    last = state.holder or state.closed
-    if last is None or last.token != token:
-        raise NotHolder(f"{name} is not held under the token {token} any more: look at the lock again")
-    who = owner_in_sentence(last.owner)
-    first_waiter = owner_in_sentence(state.waiters[0].owner) if state.waiters else ""
-    parked, _ = await parked_for(visit.client, visit.plugins, name, 0)
-    if first_waiter:
-        following = f"{first_waiter} gets the lock then."
-    elif parked:
-        following = f"The next of {plural(sum(each.waiting for each in parked), 'parked task')} starts then."
-    else:
-        following = "The lock is free then: nobody waits for it."
-    if state.holder is None:
-        question, first = f"Open the lock {name}?", f"The lock is closed after {who}, which may still do its last work."
-    else:
-        question = f"Break the lock {name}?"
-        first = (
-            f"{who} loses the lock, and learns of it with its next keep-alive. The lock is free when it has stopped, or when its "
-            "lease has ended."
-        )
-
-    async def act(choices: Mapping[str, str], reason: str) -> str:
-        lock = AsyncDistributedLock(core_of(visit.client), name, await visitor_as_owner(visit))
-        force = choices.get("when") == "force"
-        await lock.break_(token, reason, force=force)
-        if state.holder is None:
-            return f"The lock {name} was opened."
-        if force:
-            return f"The lock {name} was taken from {who}, which may work until it learns of that."
-        return f"The lock {name} was taken from {who}."
-
-    command = visit.command("coord locks break", name, options={"--token": token, "--reason": COMMAND_REASON})
-    button = "Break the lock" if state.holder else "Open the lock"
-    times = {"": "When its holder has stopped, or its lease has ended", "force": "At once: its holder does not run any more"}
-    when = Choice("when", "When", times, is_optional=True)
-    return Proposal(
-        question, (first, following), button, command, back, act, "LockBreak", _target_path(visit), (when,) if state.holder else ()
-    )
+type Propose = Callable[[Visit], Awaitable[Proposal]]
 
 
 async def visitor_as_owner(visit: Visit) -> Owner:
@@ -138,292 +104,120 @@ async def visitor_as_owner(visit: Visit) -> Owner:
     )
 
 
-def _target_path(visit: Visit) -> str:
+def target_path(visit: Visit) -> str:
     """Return the path of the action's target, including the console's namespace."""
     return visit.client.namespace + visit.given("name")
 
 
-async def end_session(visit: Visit) -> Proposal:
-    wanted = number(visit.given("session"), "session")
-    row, _ = await find_session(visit.client, wanted)
-    if row is None:
-        raise PermissionDenied(f"Session {wanted} belongs to another token, so only a token for all namespaces can end it")
-    who = "No process" if row.owner is None else owner_in_sentence(row.owner)
-    others = f" and {row.attachments - 1} more" if row.attachments > 1 else ""
-    ttl = show_duration(max(row.ttl_ms, row.lease_left_ms or 0) / 1000)
-    held = f"The {row.holdings} locks and other things that it holds become free." if row.holdings else "It holds nothing."
-
-    async def act(choices: Mapping[str, str], _reason: str) -> str:
-        await visit.client.end_session(wanted, force=choices["when"] == "force")
-        return f"Session {wanted} has ended."
-
-    return Proposal(
-        f"End session {wanted}?",
-        (
-            f"{who}{others} uses this session. {held}",
-            f"Its programs are told to stop first. What it holds is free when they have stopped, or after {ttl}.",
-        ),
-        "End the session",
-        f"coord sessions kill {wanted}",
-        visit.link("/sessions"),
-        act,
-        "CloseSession",
-        f"session {wanted}",
-        (
-            Choice(
-                "when",
-                "When",
-                {"": "When its programs have stopped", "force": "At once: its programs do not run any more"},
-            ),
-        ),
-    )
-
-
-async def transfer_election(visit: Visit) -> Proposal:
-    name, epoch = visit.given("name"), number(visit.given("epoch"), "epoch")
-    election = visit.client.election(name)
-    leader, waiting = await election.leader(), await election.candidates()
-    if leader is None or leader.epoch != epoch:
-        raise NotHolder(f"Another candidate leads {name} by now: look at the election again")
-    if not waiting:
-        raise NotFound(f"Nobody stands by in the election {name}")
-
-    async def act(choices: Mapping[str, str], _reason: str) -> str:
-        await election.transfer(int(choices["to"]), epoch=epoch)
-        return f"The leadership of {name} was handed on."
-
-    return Proposal(
-        f"Hand on the leadership of {name}?",
-        (
-            f"{owner_in_sentence(leader.owner)} is asked to stop its work, and becomes the last candidate.",
-            "The next one leads when that is done, or when the lease of the present leader has ended.",
-        ),
-        "Hand on the leadership",
-        visit.command("coord elections transfer", name),
-        visit.link("/elections/show", name=name),
-        act,
-        "ElectionTransfer",
-        _target_path(visit),
-        (Choice("to", "Next leader", {str(each.candidate): owner_in_sentence(each.owner) for each in waiting}),),
-    )
-
-
-# --- topics and parked work ------------------------------------------------------------------------------------------------------
-
-_SEEK_AGES = {"10m": timedelta(minutes=10), "1h": timedelta(hours=1), "1d": timedelta(days=1)}
-
-
-async def seek(visit: Visit) -> Proposal:
-    name, group = visit.given("name"), visit.given("group")
-    topic = visit.client.topic(name)
-    state = await topic.info()
-    found = None if state is None else next((each for each in state.groups if each.name == group), None)
-    if state is None or found is None:
-        raise NotFound(f"The topic {name} has no group {group}")
-    consumer = (
-        "Nobody reads as this group at the moment, so the position can be set."
-        if found.owner is None
-        else f"{owner_in_sentence(found.owner)} reads as this group: stop it first. While it runs, this is refused."
-    )
-    stuck = state.end - found.lag
-    skip_one = {str(stuck + 1): f"Message {stuck + 1} (skips only message {stuck})"} if found.lag else {}
-
-    async def act(choices: Mapping[str, str], _reason: str) -> str:
-        to = choices["to"]
-        await topic.seek(group, int(to) if to in skip_one else _SEEK_AGES.get(to, to))
-        return f"The position of {group} in {name} was set."
-
-    return Proposal(
-        f"Set the position of {group}?",
-        (
-            f"The group {group} continues elsewhere in {name}. If it goes back, its consumer processes messages again. If it goes "
-            "forward, it never sees those in between.",
-            consumer,
-        ),
-        "Set the position",
-        visit.command("coord topic seek", name, group, str(next(iter(skip_one), "latest"))),
-        visit.link("/topics/show", name=name),
-        act,
-        "TopicCommit",
-        f"{_target_path(visit)}, group {group}",
-        (
-            Choice(
-                "to",
-                "Continue with",
-                {
-                    **skip_one,
-                    "latest": f"The next new message (skips {found.lag})",
-                    "10m": "Messages from 10 minutes ago",
-                    "1h": "Messages from an hour ago",
-                    "1d": "Messages from a day ago",
-                    "earliest": "The oldest message",
-                },
-            ),
-        ),
-    )
-
-
-async def call_next(visit: Visit) -> Proposal:
-    name, key = visit.given("name"), visit.given("key")
-    work = visit.plugins.work_at(key)
-    lot = visit.client.parking(name)
-
-    async def act(_choices: Mapping[str, str], _reason: str) -> str:
-        if not (await lot.call_next(key)).missing:
-            raise NotFound("There is nothing to skip: no piece of this key was called and has not taken its lock")
-        return f"The called piece of {key} was skipped. The next one, if there is one, gets its turn."
-
-    return Proposal(
-        f"Run the next {work}?" if work else f"Run the next piece of {key}?",
-        (
-            "The piece that was called, and has not taken its lock, loses its place. The next one is called instead.",
-            "Do this if you know that the called piece will never run, for example because its queue was purged. If it does run "
-            "after all, it has its old place.",
-        ),
-        "Run the next one",
-        visit.command("coord parking call-next", name, key),
-        visit.link("/work/parked", name=name),
-        act,
-        "CallNext",
-        f"{_target_path(visit)}, key {key}",
-    )
-
-
-async def drop_piece(visit: Visit) -> Proposal:
-    name, key, piece = visit.given("name"), visit.given("key"), visit.given("id")
-    work = visit.plugins.work_at(key)
-    awaited = f"its turn ({work})" if work else key
-
-    async def act(_choices: Mapping[str, str], _reason: str) -> str:
-        if not await visit.client.parking(name).unpark(key, piece):
-            raise NotFound("This piece does not wait any more")
-        return f"{piece} was dropped."
-
-    return Proposal(
-        f"Drop {piece}?",
-        (f"This piece of work waits for {awaited}. It is deleted, and never runs.", "Programs that wait for its result get none."),
-        "Drop it",
-        visit.command("coord parking drop", name, key, piece),
-        visit.link("/work/parked", name=name, key=key),
-        act,
-        "Unpark",
-        f"{_target_path(visit)}, key {key}, piece {piece}",
-    )
-
-
-# --- nodes -----------------------------------------------------------------------------------------------------------------------
-
-
-async def transfer_leader(visit: Visit) -> Proposal:
-    health = await visit.health()
-    leader = health.report.leader
-    others = {str(each.node_id): each.name for each in health.report.members if leader is None or each.name != leader.node}
-    if not others or leader is None or leader.engine:
-        raise NotFound("No other node can take over the leadership by request")
-
-    async def act(choices: Mapping[str, str], _reason: str) -> str:
-        await visit.client.administer(TransferLeadership(NodeId(int(choices["to"]))))
-        return f"The leadership was handed on to {others[choices['to']]}."
-
-    return Proposal(
-        f"Let another node lead than {leader.node}?",
-        ("Programs keep their locks. Requests wait for a moment, until the new leader answers.",),
-        "Hand on the leadership",
-        "coord members transfer-leader",
-        visit.link("/"),
-        act,
-        "TransferLeadership",
-        leader.node,
-        (Choice("to", "Next leader", others),),
-    )
-
-
-async def remove_node(visit: Visit) -> Proposal:
-    name = visit.given("name")
-    health = await visit.health()
-    member = next((each for each in health.report.members if each.name == name), None)
-    if member is None or any(status.engine for status in health.report.answered):
-        raise NotFound(f"The cluster has no member {name} that can be removed")
-    left = [each.name for each in health.report.members if each.name != name]
-    spare = (len(left) - 1) // 2
-    tolerates = f"can lose {spare} of them" if spare else "works only while a majority of them runs, and tolerates no failure"
-
-    async def act(_choices: Mapping[str, str], _reason: str) -> str:
-        await visit.client.administer(RemoveMember(member.node_id))
-        return f"The node {name} was removed."
-
-    return Proposal(
-        f"Remove the node {name}?",
-        (
-            f"{name} leaves the cluster for good, and stops. Its data directory cannot be used again.",
-            f"The cluster then has {len(left)} nodes ({', '.join(left)}), and {tolerates}." if left else "It is the last node.",
-        ),
-        "Remove the node",
-        command_line("coord members remove", name),
-        visit.link("/"),
-        act,
-        "RemoveMember",
-        name,
-    )
+async def until_confirmed(request: Callable[[], Awaitable[object]]) -> None:
+    """Send a request that can be repeated, and follow it through an outage of the cluster."""
+    with suppress(OutcomeUnknown):
+        await request()
+        return
+    with suppress(NotHolder):  # the former holder has lost it meanwhile
+        while True:
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+            with suppress(RetryableError, OutcomeUnknown):
+                await request()
+                return
 
 
 # --- the form --------------------------------------------------------------------------------------------------------------------
 
-#: For each route: the required role, and the function that builds the proposal.
-ACTIONS: Mapping[str, tuple[Role, Callable[[Visit], Awaitable[Proposal]]]] = {
-    "/locks/break": (Role.OPERATE, break_lock),
-    "/sessions/end": (Role.OPERATE, end_session),
-    "/elections/transfer": (Role.USE, transfer_election),
-    "/topics/seek": (Role.USE, seek),
-    "/work/next": (Role.OPERATE, call_next),
-    "/work/drop": (Role.USE, drop_piece),
-    "/nodes/lead": (Role.ADMIN, transfer_leader),
-    "/nodes/remove": (Role.ADMIN, remove_node),
-}
 
+def operator_route(path: str, propose: Propose, role: Role = Role.OPERATE) -> Route:
+    """Return the route of an action that needs a role for the path in the field `name` of its address."""
 
-class _AuditRecordError(Exception):
-    """The audit topic has not confirmed the record, so nothing was done."""
-
-
-def _action_endpoint(role: Role, propose: Callable[[Visit], Awaitable[Proposal]]) -> Callable[[Request], Awaitable[Response]]:
-    @page
     async def confirm_or_act(visit: Visit) -> Page | Response:
+        if visit.request.method == "POST":
+            return await _answer_form(visit, role, propose)
         rights = (await visit.health()).rights
         _check_rights(visit, rights, role)
+        return _form_page(visit, rights, await propose(visit), {})
+
+    # Each form that is shown has an id of its own.
+    return Route(path, page(confirm_or_act, is_cached=False), methods=["GET", "POST"])
+
+
+def _audit_topic(visit: Visit, rights: Rights) -> str:
+    return topic_for(rights, visit.request.app.state.audit_topic, target_path(visit))
+
+
+def _form_page(
+    visit: Visit, rights: Rights, proposal: Proposal, form: Mapping[str, str], trouble: str = "", *, asks_to_skip: bool = False
+) -> Page:
+    facts = {
+        "proposal": proposal,
+        "audit_topic": _audit_topic(visit, rights),
+        "form": form,
+        "form_id": secrets.token_hex(16),
+        "reason_bytes_max": REASON_BYTES_MAX,
+        "trouble": trouble,
+        "asks_to_skip": asks_to_skip,
+    }
+    return Page("action", facts, refresh_s=0, status=HTTPStatus.CONFLICT if trouble else HTTPStatus.OK)
+
+
+async def _answer_form(visit: Visit, role: Role, propose: Propose) -> Page | Response:
+    form = await form_of(visit.request)
+    try:
+        rights = (await visit.health()).rights
+        _check_rights(visit, rights, role)
+        return await _act_once(visit, rights, propose, form)
+    except AuthenticationFailed:
+        raise
+    except CoordError as error:
+        facts = {"message": error.message, "reason": form.get("reason", "")}
+        return Page("not_done", facts, refresh_s=0, status=error_page(error).status)
+
+
+async def _act_once(visit: Visit, rights: Rights, propose: Propose, form: Mapping[str, str]) -> Page | Response:
+    """Start the action, unless the form repeats an earlier one.  Raises `CoordError` if the action is not possible any more."""
+    address = f"{visit.client.namespace} {_without_root(visit, visit.request.url.path)}?{visit.request.url.query}"
+    handle = handle_of(_audit_topic(visit, rights), address, form)
+    submission = Submission(handle, rights.name, visit.client_without_namespace, has_id=bool(form.get("form_id")))
+    # The first submission may be the reason why the action is not possible now.
+    try:
         proposal = await propose(visit)
-        topic = topic_for(rights, visit.request.app.state.audit_topic, _target_path(visit))
-        facts = {"proposal": proposal, "audit_topic": topic, "trouble": "", "asks_to_skip": False, "chosen": {}, "reason": ""}
-        if visit.request.method != "POST":
-            return Page("action", facts, 0)
-        if proposal.refusal:
-            return Page("action", facts, refresh_s=0, status=HTTPStatus.CONFLICT)
-        form = await form_of(visit.request)
-        reason = form.get("reason", "").strip()
-        choices = {each.name: form.get(each.name, "") for each in proposal.choices}
-        try:
-            _validate_form(proposal, choices, reason)
-            recorder = Recorder(visit, topic, rights.name, proposal.request, _describe_target(proposal, choices))
-            await _write_audit_record(recorder, reason, is_required=form.get("unrecorded") != "yes")
-            receipt = await _run_action(recorder, proposal, choices, reason)
-        except (CoordError, _AuditRecordError) as error:
-            is_unrecorded = isinstance(error, _AuditRecordError)
-            trouble = error.message if isinstance(error, CoordError) else str(error)
-            facts |= {"trouble": trouble, "asks_to_skip": is_unrecorded, "chosen": choices, "reason": reason}
-            return Page("action", facts, 0, HTTPStatus.CONFLICT)
-        finally:
-            visit.request.app.state.answers.expire()
-            visit.request.app.state.recent.clear()
-        response = RedirectResponse(proposal.back, HTTPStatus.SEE_OTHER)
-        set_receipt(visit.request, response, receipt)
-        return response
+    except CoordError:
+        if earlier := await _earlier_receipt(visit, submission):
+            return _redirect(visit, submission, earlier)
+        raise
+    if trouble := proposal.refusal or _fault_of_form(proposal, form):
+        if earlier := await _earlier_receipt(visit, submission):
+            return _redirect(visit, submission, earlier)
+        return _form_page(visit, rights, proposal, form, trouble)
 
-    return confirm_or_act
+    receipt = await _start_and_wait(visit, rights, proposal, submission, form)
+    if receipt.has_changed_nothing:
+        return _form_page(visit, rights, proposal, form, receipt.text, asks_to_skip=receipt.state == "unrecorded")
+    return _redirect(visit, submission, receipt)
 
 
-def operator_route(path: str, propose: Callable[[Visit], Awaitable[Proposal]]) -> Route:
-    """Return the route of an action that needs the role `operate` for the path in the field `name` of its address."""
-    return Route(path, _action_endpoint(Role.OPERATE, propose), methods=["GET", "POST"])
+async def _earlier_receipt(visit: Visit, submission: Submission) -> Receipt | None:
+    submissions: Submissions = visit.request.app.state.submissions
+    with suppress(CoordError, TimeoutError):
+        receipt = await submissions.wait(submission, ACTION_TIMEOUT_S)
+        if receipt is not None and submission.repeats(receipt):
+            return receipt
+    return None
+
+
+def _redirect(visit: Visit, submission: Submission, receipt: Receipt) -> Response:
+    _expire_caches(visit)  # another console may have acted
+    root_path = visit.link("/").removesuffix("/")
+    response = RedirectResponse(root_path + safe_redirect_path(receipt.back), HTTPStatus.SEE_OTHER)
+    set_receipt(visit.request, response, submission, receipt)
+    return response
+
+
+def _without_root(visit: Visit, address: str) -> str:
+    return address.removeprefix(visit.link("/").removesuffix("/"))
+
+
+def _expire_caches(visit: Visit) -> None:
+    visit.request.app.state.answers.expire()
+    visit.request.app.state.recent.clear()
 
 
 def _check_rights(visit: Visit, rights: Rights, role: Role) -> None:
@@ -431,7 +225,7 @@ def _check_rights(visit: Visit, rights: Rights, role: Role) -> None:
     if role is Role.ADMIN:  # Admin actions affect nodes, and so all namespaces.
         is_allowed, where = rights.may_everywhere(role), " for all namespaces"
     elif visit.given("name").startswith("/"):
-        is_allowed, where = rights.may(role, _target_path(visit)), f" for {_target_path(visit)}"
+        is_allowed, where = rights.may(role, target_path(visit)), f" for {target_path(visit)}"
     else:
         is_allowed, where = rights.may(role), ""
     if not is_allowed:
@@ -440,14 +234,80 @@ def _check_rights(visit: Visit, rights: Rights, role: Role) -> None:
         raise PermissionDenied(lacks + admin_advice(rights.name))
 
 
-def _validate_form(proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
-    if not reason:
-        raise InvalidRequest("Give a reason: others will want to know", field="reason")
-    if len(reason.encode()) > REASON_BYTES_MAX:
-        raise InvalidRequest(f"The reason is too long: write at most {REASON_BYTES_MAX} characters", field="reason")
+def _fault_of_form(proposal: Proposal, form: Mapping[str, str]) -> str:
+    """Return what the visitor has to correct; empty if the form is valid."""
+    size = len(form.get("reason", "").strip().encode())
+    if not size:
+        return "Give a reason: others will want to know"
+    if size > REASON_BYTES_MAX:
+        return f"The reason is too long: it has {size:,} bytes, and the limit is {REASON_BYTES_MAX} bytes. Nothing was done"
     for choice in proposal.choices:
-        if choices[choice.name] not in choice.options:
-            raise InvalidRequest("This choice is not available any more, so nothing was done. Choose again", field=choice.name)
+        value = form.get(choice.name, "")
+        if value in choice.options:
+            continue
+        if not value:
+            return f"Nothing was done. Make a choice for “{choice.label}”"
+        return "This choice is not available any more, so nothing was done. Choose again"
+    return ""
+
+
+# --- running an action -----------------------------------------------------------------------------------------------------------
+
+
+class _AuditRecordError(Exception):
+    """The cluster has not confirmed the record, so nothing was done."""
+
+    def __init__(self, topic: str, cause: CoordError | TimeoutError) -> None:
+        why = failure_reason(cause) if isinstance(cause, CoordError) else f"no answer within {show_duration(AUDIT_TIMEOUT_S)}"
+        super().__init__(
+            f"Nothing was done, because the audit record could not be written to {topic}: {why.rstrip('.')}. "
+            "Try again, or choose below to act without it. Then only the console's log has your reason."
+        )
+
+
+async def _start_and_wait(
+    visit: Visit, rights: Rights, proposal: Proposal, submission: Submission, form: Mapping[str, str]
+) -> Receipt:
+    """Run the action, and return its receipt.  If it takes long, it continues while the visitor sees the next page."""
+    reason = form["reason"].strip()
+    choices = {each.name: form.get(each.name, "") for each in proposal.choices}
+    recorder = Recorder(visit, _audit_topic(visit, rights), rights.name, proposal.request, _describe_target(proposal, choices))
+    needs_record = form.get("unrecorded") != "yes"
+    awaited = proposal.waits_for or f"“{proposal.button}” to finish"
+    waiting = Receipt("waiting", f"Waiting for {awaited}.", _without_root(visit, proposal.back), proposal.button)
+
+    async def run(attempt: Attempt) -> Receipt | None:
+        try:
+            if not await _claim(attempt, recorder, is_required=needs_record):
+                return None
+            await _write_audit_record(recorder, reason, is_required=needs_record)
+        except _AuditRecordError as error:
+            return waiting.ended_as("unrecorded", str(error))
+        attempt.prepared.set()
+        try:
+            return waiting.ended_as("done", await proposal.act(choices, reason))
+        except CoordError as error:
+            return await _record_failure(recorder, waiting, error)
+        finally:
+            _expire_caches(visit)
+
+    submissions: Submissions = visit.request.app.state.submissions
+    if (work := submissions.start(submission, waiting, run)) is not None:
+        _start_background_task(visit, work)
+    try:
+        return await submissions.wait(submission, ACTION_TIMEOUT_S) or waiting
+    except CoordError, TimeoutError:  # another console has the form, and the next pages ask for its receipt again
+        return waiting
+
+
+async def _claim(attempt: Attempt, recorder: Recorder, *, is_required: bool) -> bool:
+    """Return False if another console has the form.  Raises as `_write_audit_record` does."""
+    try:
+        return await asyncio.wait_for(attempt.claim(), CLAIM_TIMEOUT_S)
+    except (CoordError, TimeoutError) as error:
+        if is_required:
+            raise _AuditRecordError(recorder.topic, error) from error
+        return True
 
 
 def _describe_target(proposal: Proposal, choices: Mapping[str, str]) -> str:
@@ -469,33 +329,16 @@ async def _write_audit_record(recorder: Recorder, reason: str, *, is_required: b
     except (CoordError, TimeoutError) as error:
         if is_required:
             _start_background_task(recorder.visit, retract_record())
-            why = failure_reason(error) if isinstance(error, CoordError) else f"no answer within {show_duration(AUDIT_TIMEOUT_S)}"
-            raise _AuditRecordError(
-                f"Nothing was done, because the audit record could not be written to {recorder.topic}: {why.rstrip('.')}. "
-                "Try again, or choose below to act without it. Then only the console's log has your reason."
-            ) from error
+            raise _AuditRecordError(recorder.topic, error) from error
 
 
-async def _run_action(recorder: Recorder, proposal: Proposal, choices: Mapping[str, str], reason: str) -> str:
-    """Run the action, and return its receipt.  If it takes long, it continues while the visitor sees the next page."""
-
-    failure_records = []
-
-    async def act() -> str:
-        try:
-            return await proposal.act(choices, reason)
-        except CoordError as error:
-            event = "action unconfirmed" if isinstance(error, OutcomeUnknown) else "action refused"
-            failure_records.append(_start_background_task(recorder.visit, recorder.write(event, error.message)))
-            raise
-
-    acting = _start_background_task(recorder.visit, act())
-    await asyncio.wait([acting], timeout=ACTION_TIMEOUT_S)
-    if failure_records:
-        await asyncio.wait(failure_records, timeout=AUDIT_TIMEOUT_S)
-    if acting.done():
-        return acting.result()
-    return f"“{proposal.button}” was started, and has not finished yet. If it fails, the page Events says why."
+async def _record_failure(recorder: Recorder, waiting: Receipt, error: CoordError) -> Receipt:
+    is_unknown = isinstance(error, OutcomeUnknown | LostError)
+    event = "action unconfirmed" if is_unknown else "action refused"
+    await asyncio.wait([_start_background_task(recorder.visit, recorder.write(event, error.message))], timeout=AUDIT_TIMEOUT_S)
+    if is_unknown:
+        return waiting.given_up(error.message)
+    return waiting.ended_as("refused", error.message)
 
 
 def _start_background_task[T](visit: Visit, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -504,14 +347,12 @@ def _start_background_task[T](visit: Visit, work: Coroutine[Any, Any, T]) -> asy
     background_tasks: set[asyncio.Task[Any]] = visit.request.app.state.background_tasks
     background_tasks.add(task)
     task.add_done_callback(background_tasks.discard)
-    task.add_done_callback(_retrieve_exception)
+    task.add_done_callback(_log_unexpected_error)
     return task
 
 
-def _retrieve_exception(acting: asyncio.Task[Any]) -> None:
-    """Retrieve the task's exception, so that asyncio does not log it as never retrieved."""
-    if not acting.cancelled():
-        acting.exception()
-
-
-routes = [Route(path, _action_endpoint(role, propose), methods=["GET", "POST"]) for path, (role, propose) in ACTIONS.items()]
+def _log_unexpected_error(acting: asyncio.Task[Any]) -> None:
+    """Log an unexpected exception.  The others have reached the visitor or the log already."""
+    error = None if acting.cancelled() else acting.exception()
+    if error is not None and not isinstance(error, CoordError):
+        logger.error("an action has failed", exc_info=error)

@@ -13,7 +13,7 @@ from starlette.routing import Mount, Route
 
 from coord_core.client.arguments import full_path
 from coord_core.client.url import ClientUrl
-from coord_core.console import actions, api, login, metrics, pages
+from coord_core.console import api, login, metrics, pages, proposals
 from coord_core.console.airflow import Airflow
 from coord_core.console.answers import Answers
 from coord_core.console.clients import Clients
@@ -23,6 +23,7 @@ from coord_core.console.protection import Protection
 from coord_core.console.rendering import ASSETS, ASSETS_VERSION, add_templates
 from coord_core.console.root_path import RootPath, normalize_root_path
 from coord_core.console.search import Searches
+from coord_core.console.submissions import Submissions
 from coord_core.console.visit import RecentPages
 from coord_core.errors import InvalidConfig, InvalidRequest
 
@@ -54,6 +55,8 @@ def create_app(
     @asynccontextmanager
     async def lifespan(_app: Starlette) -> AsyncIterator[None]:
         yield
+        for task in app.state.background_tasks:
+            task.cancel()
         await answers.close()
         await clients.close()
 
@@ -68,7 +71,7 @@ def create_app(
         *metrics.routes,
         *pages.routes,
         *(route for plugin in plugins.all for route in plugin.routes),
-        *actions.routes,
+        *proposals.routes,
     ]
     _check_audit_topic(audit_topic)
     root_path = normalize_root_path(root_path, routes)
@@ -85,6 +88,7 @@ def create_app(
     app.state.answers = answers
     app.state.recent = RecentPages()
     app.state.searches = Searches(plugins)
+    app.state.submissions = Submissions()
     app.state.cipher = CookieCipher.read(secret_file)
     app.state.audit_topic = audit_topic
     app.state.plugins = plugins

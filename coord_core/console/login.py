@@ -81,7 +81,7 @@ def token_of(request: Request) -> str:
     The login at this address takes precedence over one at another console with the same key.
     """
     logins = _tokens_by_cookie(request)
-    return logins.get(_cookie_name(request)) or next(iter(logins.values()), "")
+    return logins.get(cookie_name(request)) or next(iter(logins.values()), "")
 
 
 def _tokens_by_cookie(request: Request) -> dict[str, str]:
@@ -90,9 +90,9 @@ def _tokens_by_cookie(request: Request) -> dict[str, str]:
     return {name: token for name, value in request.cookies.items() if name.startswith(COOKIE) and (token := cipher.decrypt(value))}
 
 
-def _cookie_name(request: Request) -> str:
+def cookie_name(request: Request, prefix: str = COOKIE) -> str:
     address = f"{request.scope['scheme']}://{request.headers.get('host', '')}{request.scope.get('root_path', '')}"
-    return f"{COOKIE}_{hashlib.sha256(address.encode()).hexdigest()[:12]}"
+    return f"{prefix}_{hashlib.sha256(address.encode()).hexdigest()[:12]}"
 
 
 async def form_of(request: Request) -> dict[str, str]:
@@ -127,9 +127,9 @@ async def _log_in(request: Request) -> Response:
     except Busy as error:
         return PlainTextResponse(f"{error}\n", HTTPStatus.SERVICE_UNAVAILABLE)
     root_path = request.scope.get("root_path", "")
-    response = RedirectResponse(link(_safe_redirect_path(following), root_path), HTTPStatus.SEE_OTHER)
+    response = RedirectResponse(link(safe_redirect_path(following), root_path), HTTPStatus.SEE_OTHER)
     response.set_cookie(
-        _cookie_name(request),
+        cookie_name(request),
         cipher.encrypt(token),
         max_age=COOKIE_MAX_AGE_S,
         path=link("", root_path) or "/",
@@ -146,19 +146,19 @@ async def _log_out(request: Request) -> Response:
     # Delete every login cookie that this console accepts, or a remaining one would log the browser in again.  Requests do not
     # include a cookie's path, so delete each cookie for all parent paths.
     own_path = PurePosixPath(link("/", root_path))
-    for name in dict.fromkeys([_cookie_name(request), *_tokens_by_cookie(request)]):
+    for name in dict.fromkeys([cookie_name(request), *_tokens_by_cookie(request)]):
         for path in (own_path, *own_path.parents):
             response.delete_cookie(name, path=str(path), httponly=True, samesite="strict")
     return response
 
 
-def _safe_redirect_path(text: str) -> str:
+def safe_redirect_path(text: str) -> str:
     """Return `text` if it is a path of this console, else "/": a link to the login page could redirect to another website."""
     return text if text.startswith("/") and not text.startswith(("//", "/\\")) and text.isprintable() else "/"
 
 
 def _login_page(request: Request, message: str, following: str, status: HTTPStatus = HTTPStatus.OK) -> Response:
-    facts = {"message": message, "next": _safe_redirect_path(following)}
+    facts = {"message": message, "next": safe_redirect_path(following)}
     return HTMLResponse(render("login", facts, request.scope.get("root_path", "")), status)
 
 

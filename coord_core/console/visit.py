@@ -8,7 +8,7 @@ import asyncio
 import math
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import wraps
@@ -26,7 +26,7 @@ from coord_core.console.clients import Clients, refusal_in
 from coord_core.console.login import token_of
 from coord_core.console.menu import Menu, find_unused, menu_of
 from coord_core.console.plugins import Plugins
-from coord_core.console.receipts import clear_receipt, receipt_in
+from coord_core.console.receipts import Notice, forget_outcomes, notice_keys, read_notices
 from coord_core.console.rendering import link, render
 from coord_core.errors import (
     AuthenticationFailed,
@@ -231,7 +231,7 @@ def _rights_from_report(report: ClusterReport) -> Rights:
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 
-def page(describe: Callable[[Visit], Awaitable[Page | Response]]) -> Endpoint:
+def page(describe: Callable[[Visit], Awaitable[Page | Response]], *, is_cached: bool = True) -> Endpoint:
     """Make an endpoint from a function that describes a page.  Errors become pages that say what to do."""
 
     @wraps(describe)
@@ -246,21 +246,24 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]]) -> Endpoint:
         except Busy as error:
             return PlainTextResponse(f"{error}\n", HTTPStatus.SERVICE_UNAVAILABLE)
 
-        async def answer(receipt: str = "") -> Response:
+        async def answer(notices: Sequence[Notice] = ()) -> Response:
             try:
                 await visit.read_menu()
                 found = await describe(visit)
             except AuthenticationFailed as error:
                 return _redirect_to_login(request, error, had_token=bool(token))
             except CoordError as error:
-                found = _error_page(error)
-            return found if isinstance(found, Response) else await _render_response(visit, found, receipt)
+                found = error_page(error)
+            return found if isinstance(found, Response) else await _render_response(visit, found, notices)
 
         if request.method != "GET":
             return await answer()
         is_refresh = _REFRESH_HEADER in request.headers
-        if not is_refresh and (receipt := receipt_in(request)):
-            return await answer(receipt)
+        notices = await read_notices(visit, notice_keys(request, is_refresh=is_refresh))
+        if notices or not is_cached:
+            response = await answer(notices)
+            forget_outcomes(request, response, notices, is_refresh=is_refresh)
+            return response
         recent: RecentPages = request.app.state.recent
         return await recent.get((token, str(request.url), is_refresh), answer)
 
@@ -289,7 +292,7 @@ class RecentPages:
         self._pages.clear()
 
 
-async def _render_response(visit: Visit, found: Page, receipt: str) -> Response:
+async def _render_response(visit: Visit, found: Page, notices: Sequence[Notice]) -> Response:
     health, silence = None, ""
     try:
         health = await visit.health()
@@ -306,15 +309,12 @@ async def _render_response(visit: Visit, found: Page, receipt: str) -> Response:
         "namespace": visit.client.namespace,
         "logged_in": visit.is_logged_in,
         "menu": visit.menu,
-        "receipt": receipt,
+        "notices": [notice for notice in notices if notice.state],
     }
-    response = HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)
-    if receipt:
-        clear_receipt(visit.request, response)
-    return response
+    return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)
 
 
-def _error_page(error: CoordError) -> Page:
+def error_page(error: CoordError) -> Page:
     """Return the page for an error."""
     status, title = HTTPStatus.BAD_GATEWAY, "The cluster has answered with an error"
     match error:

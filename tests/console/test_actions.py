@@ -190,5 +190,5 @@ async def test_action_that_goes_on_is_not_reported_as_done(browser: Browser, nod
     monkeypatch.setattr(actions, "ACTION_TIMEOUT_S", 0.01)
     monkeypatch.setattr(coord_core.AsyncParkingLot, "unpark", lambda *_: may_end.wait())
     await browser.post("/work/drop?name=/lot&key=alice&id=one", {"reason": "test"})
-    assert "has not finished yet" in (await browser.get("/")).text
+    assert "Waiting for “Drop it” to finish" in (await browser.get("/")).text
     may_end.set()

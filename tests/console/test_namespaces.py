@@ -12,7 +12,7 @@ from coord_celery.cluster.paths import app_path, lock_path
 import coord_core
 from coord_core.access import Role
 from coord_core.access.entries import hash_of
-from coord_core.console import actions
+from coord_core.console import actions, proposals
 from coord_core.health.explain import explain_last_holder, explain_lock
 from tests.console.crawling import crawl
 from tests.support.servers import Nodes
@@ -133,9 +133,9 @@ async def test_every_link_and_form_works(start, connect, visitor, monkeypatch, t
     broken = {url: (each.source, each.answer.text) for url, each in visited.items() if each.answer.status != 200}
     assert not broken
     reached = {urlsplit(url).path for url in visited}
-    allowed = {path for path, (needed, _) in actions.ACTIONS.items() if role >= needed} - NODE_ACTIONS
-    assert reached & set(actions.ACTIONS) == allowed
-    assert {route.path for route in browser.app.routes} - reached <= {*actions.ACTIONS, *REPAIRS, *NON_PAGE_ROUTES}
+    allowed = {path for path, (needed, _) in proposals.ACTIONS.items() if role >= needed} - NODE_ACTIONS
+    assert reached & set(proposals.ACTIONS) == allowed
+    assert {route.path for route in browser.app.routes} - reached <= {*proposals.ACTIONS, *REPAIRS, *NON_PAGE_ROUTES}
     assert bool(reached & REPAIRS) == (role >= Role.OPERATE)
     everything = " ".join(each.answer.text for each in visited.values())
     for project, name in PROJECTS.items():

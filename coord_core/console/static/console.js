@@ -3,6 +3,8 @@
 "use strict";
 
 const REFRESHES = "x-refresh";
+const WAITING = "x-waiting";
+const FOLLOW_MS = 2000;
 const main = document.getElementById("main");
 const offline = document.getElementById("offline");
 const pause = document.getElementById("pause");
@@ -135,18 +137,39 @@ function updateChildren(old, fresh) {
 
 // --- asking again ------------------------------------------------------------------------------------------------------------------
 
+const waitingNotices = () => [...main.querySelectorAll("#receipt [data-state=waiting]")].map(keyOf);
+const isLive = () => everyMs && !paused;
+
+// Returns the notices to show: the new ones of a page, after the outcomes that the server has sent before.
+function mergeNotices(page, asked) {
+  const old = document.getElementById("receipt")?.cloneNode(true), fresh = page.getElementById("receipt");
+  fresh?.remove();
+  for (const each of fresh?.querySelectorAll("noscript") ?? []) each.remove();
+  if (!old) return fresh;
+  const renewed = new Set([...asked, ...[...fresh?.children ?? []].map(keyOf)]);
+  old.replaceChildren(...[...old.children].filter(each => !renewed.has(keyOf(each))), ...fresh?.children ?? []);
+  return old;
+}
+
 async function refresh() {
   try {
-    const answer = await fetch(location.href, {headers: {[REFRESHES]: "1"}, redirect: "error", signal: AbortSignal.timeout(30_000)});
+    const asked = waitingNotices();
+    const headers = {[REFRESHES]: "1", [WAITING]: asked.join(" ")};
+    const answer = await fetch(location.href, {headers, redirect: "error", signal: AbortSignal.timeout(30_000)});
     if (answer.status === 401) location.reload();
     if (!answer.headers.get("content-type")?.startsWith("text/html")) throw new Error(answer.statusText);
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     decorate(page);
-    const receipt = document.getElementById("receipt"); // the server sends it only once
-    if (receipt) page.getElementById("offline").before(receipt.cloneNode(true), "\n");
-    updateChildren(main, page.getElementById("main"));
-    updateChildren(document.querySelector("footer p"), page.querySelector("footer p"));
-    document.title = page.title;
+    const notices = mergeNotices(page, asked);
+    if (isLive()) {
+      if (notices) page.getElementById("offline").before(notices, "\n");
+      updateChildren(main, page.getElementById("main"));
+      updateChildren(document.querySelector("footer p"), page.querySelector("footer p"));
+      document.title = page.title;
+    } else if (asked.length) { // a form, or a paused page: only its notices change
+      update(document.getElementById("receipt"), notices);
+      offline.hidden = true;
+    }
   } catch (error) {
     offline.hidden = false;
   }
@@ -155,7 +178,8 @@ async function refresh() {
 
 function plan() {
   clearTimeout(timer);
-  if (everyMs && !paused && !document.hidden) timer = setTimeout(refresh, everyMs);
+  if (document.hidden) return;
+  if (isLive() || waitingNotices().length) timer = setTimeout(refresh, everyMs || FOLLOW_MS);
 }
 
 // --- what only a script can do -----------------------------------------------------------------------------------------------------
@@ -191,7 +215,7 @@ pause.addEventListener("click", () => {
   paused = !paused;
   sessionStorage.setItem("paused", paused ? "1" : "0");
   showPause();
-  if (paused) clearTimeout(timer); else refresh();
+  if (paused) plan(); else refresh();
 });
 document.addEventListener("visibilitychange", () => { if (document.hidden || paused || !everyMs) plan(); else refresh(); });
 

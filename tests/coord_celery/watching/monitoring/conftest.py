@@ -95,6 +95,8 @@ def consoles(monkeypatch):
         "visit.STATUS_TIMEOUT_S",
         "actions.ACTION_TIMEOUT_S",
         "actions.AUDIT_TIMEOUT_S",
+        "actions.CLAIM_TIMEOUT_S",
+        "submissions.READ_TIMEOUT_S",
         "metrics.SCRAPE_TIMEOUT_S",
     ):
         monkeypatch.setattr(f"coord_core.console.{name}", 60.0)

@@ -74,7 +74,7 @@ def test_resume_ends_the_pause_of_one_key_and_removes_a_limit_of_0(stage, consol
     assert [console.metrics()["limit_paused", name] for name in ("crm", "shop.push")] == [1, 1]
     for path in ("/crm/a", own):
         assert "Resume…" in console.get(f"/locks/show?name={path}").text
-        assert [console.post(f"/work/resume?name={path}", reason="done").status for _ in range(2)] == [303, 404]
+        assert [console.post(f"/work/resume?name={path}", reason=each).status for each in ("done", "again")] == [303, 404]
     assert [console.metrics()["limit_paused", name] for name in ("crm", "shop.push")] == [0, 0]
     assert console.post("/work/pause?name=/celery/limited/shop.push", reason="no", duration="1h").status == 404
 
@@ -83,7 +83,7 @@ def test_key_of_a_lost_message_is_freed_only_for_that_task(stage, console):
     stage.reserve("lost", ago=100)
     assert "Free the key…" in console.get("/").text
     for task_id, status in (("another", 404), ("lost", 303), ("lost", 404)):
-        assert console.post(f"/work/free?name={LOCK}&task={task_id}", reason="purged").status == status
+        assert console.post(f"/work/free?name={LOCK}&task={task_id}", reason=f"purged, {status}").status == status
     assert console.states() == {}
 
 
@@ -93,4 +93,4 @@ def test_run_that_no_beat_confirms_is_not_reported_as_done(stage, console, monke
     assert "no beat runs" in console.get(f"/work/run?name={BEAT}&entry=nightly").text
     stage.candidacy = stage.client.election(BEAT).enter()
     answer = console.post(f"/work/run?name={BEAT}&entry=nightly", reason="again")
-    assert (answer.status, "no beat has published nightly yet" in answer.text) == (409, True)
+    assert "is not known: no beat has published nightly yet" in console.get(answer.headers["location"]).text
