@@ -73,8 +73,8 @@ class AsyncLostRuns:
         returned yet, but only those of this cluster (`session.cluster_id`).  A run that goes on gets a new will with its `Retake`.
         """
         count = 0
-        for batch in batched(sessions, RUNS_MAX, strict=False):
-            count += await self._change(WithdrawRuns(self._path, batch))
+        for session in sessions:
+            count += await self._change(WithdrawRuns(self._path, session))
         return count
 
     async def due(self, *, after: Cursor | None = None) -> LostRunPage:

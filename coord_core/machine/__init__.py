@@ -10,6 +10,7 @@ something from the log (an index, a request number, a path), or let the snapshot
 
 - `machine`: the interface: applies an entry, answers queries, calculates the digest.
 - `locks/`, `values/`, `groups/`, `topics/`, `parking/`, `pending/`: the resources.  `base/`: what they build on, such as sessions.
+- `lost_runs/`: the records that running jobs leave if their session ends.
 - `detached_sessions`: sessions that move from process to process.
 - `session_cleanup`: frees what ended sessions held, if it is too much for one entry.
 - `listings`: lists locks and sessions in pages.
@@ -70,6 +71,7 @@ Limits (constants of `bounds` and of `coord_core.protocol`).  A request that wou
 | positions remembered of a key               | POSITIONS_MAX                 | 64, then the oldest is removed |
 | needs of a job; pauses of a need            | NEEDS_MAX, PAUSES_MAX         |          128, 2 |
 | bytes of the needs of all parked jobs       | NEEDS_BYTES_MAX               |         256 MiB |
+| bytes of a will's note, its summary         | NOTE_, SUMMARY_BYTES_MAX      |       64, 2 KiB |
 | records that streams keep, together         | RING_RECORDS_MAX              |          65,536 |
 | their bytes                                 | RING_BYTES_MAX                |          16 MiB |
 
@@ -79,6 +81,9 @@ Other limits refuse no request, but drop or postpone something:
 - The last finished run is remembered for LAST_RUNS_KEPT (10,000) locks or more.  A job has at most MOMENTS_MAX (4) moments.
 - Pending calls have at most PENDING_MESSAGES_MAX (200,000) messages with PENDING_BYTES_MAX (256 MiB).  Publishers send
   further ones.  Of the keys without a message, the last PENDING_KEYS_KEPT (200,000) are remembered.
+- Wills and lost runs are at most RUNS_KEPT_MAX (100,000), with RUNS_BYTES_MAX (128 MiB).  The oldest announced ones make room.  If
+  there are none, or if its session has WILLS_PER_SESSION_MAX (10,000), a job starts without its will.
+- An entry changes at most RUNS_CHANGED_MAX (500) lost runs.  A page of them has about RUNS_PAGE_BYTES_MAX (128 KiB).
 - A pending call is resent COPIES_MAX (50) times.  One `ResendCalls` passes over PARKED_SKIPPED_MAX (200) parked calls.
 - While a message of a key is on its way, the next one waits for at most SEND_PAUSE_MS_MAX (32,000) ms.
 - A session with NOTICES_MAX (1,000) revocations gets no notice of further breaks and transfers that don't wait.

@@ -24,6 +24,7 @@ What the caller (the replica) must do:
 6. Propose `SetMachineVersion` only when every member knows that version (`versions`).
 7. Call `end_snapshot` when a snapshot is done or abandoned, and `tear_down` for a state machine that was replaced.
 8. Propose no command at an index that `lost_writes` has reserved.
+9. Propose `EndDoubt` when the worker of an ended session has had its time to come back (`replica.doubts`).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -60,6 +61,8 @@ from coord_core.machine.locks.limiters import Limiters
 from coord_core.machine.locks.locks import Locks
 from coord_core.machine.locks.read_write import ReadWriteLocks
 from coord_core.machine.locks.semaphores import Semaphore, Semaphores
+from coord_core.machine.lost_runs.reports import Reports
+from coord_core.machine.lost_runs.runs import Runs
 from coord_core.machine.parking.admission import Admission
 from coord_core.machine.parking.parking import KeyQueues, Parking
 from coord_core.machine.parking.retaking import Retaking
@@ -92,6 +95,7 @@ from coord_core.protocol.commands import (
     Tick,
 )
 from coord_core.protocol.locks import HELD_NAMED_MAX, ExpiredSession, LockList, LockRows, SessionList, SessionRows
+from coord_core.protocol.lost_runs import CLOSED, EXPIRED, EndDoubt
 from coord_core.protocol.operations import Cancel, LimitWait
 from coord_core.protocol.queries import PathInfo, PathState, SessionInfo, SessionState
 from coord_core.protocol.results import AttachmentOpened, Done, Failed, NotGranted, SessionOpened
@@ -134,7 +138,11 @@ class Machine:
         self._semaphores = Semaphores(context)
         limiters = Limiters(context)
         self._pending = Pending(context, self._values)
-        self._admission = Admission(context, self._parking, self._locks, self._semaphores, limiters, self._values, self._pending)
+        self._runs = Runs(context)
+        reports = Reports(context, self._runs.tables)
+        self._admission = Admission(
+            context, self._parking, self._locks, self._semaphores, limiters, self._values, self._pending, self._runs
+        )
         self._read_write_locks = ReadWriteLocks(context)
         # All resource types, in the order in which they clean up after an ended client process.  The order must never change: add
         # new ones at the end.  Streams are first, so that an ending session is not notified of the entry's other changes.
@@ -166,12 +174,14 @@ class Machine:
         of_process = (self._streams, self._groups, self._topics, self._parking)
         self._detached_sessions = DetachedSessions(context, self._registry, of_process)
         self._session_cleanup = SessionCleanup(self._entry, self._sessions, self._registry)
+        self._registry.operations.update(self._runs.releases(self._registry.operations))
         # The handlers of all operations: those of the resources, and those that can affect several of them.
         self._operations: dict[type[Any], OperationHandler] = {
             **self._registry.operations,
             **Transactions(self._registry.operations, self._values, self._parking.scheduler.granted_for).operations,
             **self._admission.operations,
-            **Retaking(context, self._locks, self._semaphores).operations,
+            **Retaking(context, self._locks, self._semaphores, self._runs).operations,
+            **reports.operations,
             Cancel: self._cancel_request,
             LimitWait: self._change_wait_timeout,
         }
@@ -189,6 +199,7 @@ class Machine:
             HandOff: self._hand_off,
             ExtendDetached: self._detached_sessions.extend,
             EndRevocation: self._end_revocation,
+            EndDoubt: self._runs.end_doubt,
             Tick: self._tick,
             SetMachineVersion: self._set_version,
             RecordLostWrites: self._record_lost_writes,
@@ -201,6 +212,7 @@ class Machine:
         self._snapshots = 0
         self._queries: dict[type[Any], QueryHandler] = {
             **self._registry.queries,
+            **reports.queries,
             SessionInfo: self._session_info,
             SessionList: self._session_list,
             LockList: self._lock_list,
@@ -283,7 +295,7 @@ class Machine:
 
     def depends_on_time(self) -> bool:
         """Whether the state has a timer, or a resource that shows its age, such as a held lock."""
-        if self._timers or self._pending.tables.messages:
+        if self._timers or self._pending.tables.messages or self._runs.tables.reported:
             return True
         return any(names for kind, names in self._names.by_kind.items() if kind not in _AGELESS_KINDS)
 
@@ -294,6 +306,14 @@ class Machine:
     def session(self, session: SessionId) -> SessionView | None:
         found = self._sessions.get(session)
         return None if found is None else _session_view(found)
+
+    def doubted_sessions(self) -> list[SessionId]:
+        """Return the ended sessions whose runs are in doubt, for a new leader."""
+        return sorted(self._runs.tables.doubts)
+
+    def doubt_ms(self, session: SessionId) -> int | None:
+        """Return for how long a leader waits before it proposes `EndDoubt`.  None: no run of the session is in doubt."""
+        return self._runs.doubt_ms(session)
 
     def holders(self, session: SessionId) -> list[AttachmentId]:
         """Return the attachments of a session that hold or wait for something, with the first one, which keeps their lease."""
@@ -333,6 +353,13 @@ class Machine:
         This is no entry.  So it is only for a state that becomes the first snapshot of a new cluster.
         """
         self._values.end_witnesses()
+
+    def forget_wills(self) -> None:
+        """Forget the wills of all runs that are not lost yet, because this state may lack their releases.
+
+        This is no entry.  So it is only for a state that becomes the first snapshot of a new cluster.
+        """
+        self._runs.forget_open()
 
     def revocations(self, session: SessionId) -> Iterator[tuple[Attachment, Revocation]]:
         """Yield what was taken away from the processes of a session: see `Revocations.of`."""
@@ -399,7 +426,7 @@ class Machine:
         """Return about how large a snapshot would be.  It uses only totals, so it misses long labels and the like."""
         capacities = self.capacities()
         contents = capacities["value_bytes"].used + capacities["path_bytes"].used + self._streams.ring_bytes
-        contents += self._pending.tables.bytes
+        contents += self._pending.tables.bytes + self._runs.tables.bytes
         small_rows = capacities["paths"].used + self._published.count
         large_rows = self.session_count() + sum(self.waiters_by_kind().values()) + self._parking.tables.pieces
         large_rows += len(self._locks.last_runs.newer) + len(self._locks.last_runs.older) + len(self._pending.tables.forgettable)
@@ -435,7 +462,7 @@ class Machine:
         state = (entry.version, entry.index, entry.time_ms, self._timers.state(), self._sessions.state())
         resources = [resource.state() for resource in self._registry.resources]
         lost = () if entry.lost_writes == NOTHING_LOST else (entry.lost_writes,)
-        runs = self._locks.last_runs.state()
+        runs = self._locks.last_runs.state() + self._runs.tables.state()
         return sha256(_canonical_encoder.encode((state, resources, *lost, *self.access.rows(), *runs))).digest()
 
     # --- snapshots ---------------------------------------------------------------------------------------------------------------
@@ -449,7 +476,7 @@ class Machine:
         self._snapshots += 1
         writer = ChunkWriter(header, chunk_bytes)
         snapshot = Snapshot(self._snapshots, header.index, writer, self._sessions, self._names, self._registry, self._streams)
-        snapshot.add_rows(self._locks.last_runs.rows() + self.access.rows())
+        snapshot.add_rows(self._locks.last_runs.rows() + self.access.rows() + self._runs.tables.rows())
         entry.snapshot = self._names.snapshot = snapshot
         return snapshot
 
@@ -465,6 +492,8 @@ class Machine:
         restore.add_section(ACCESS_HEADER, self.access.restore_header)
         restore.add_section(ACCESS_ENTRY, self.access.restore_entries)
         restore.add_section(LAST_RUN, self._locks.last_runs.restore)
+        for kind, take in self._runs.tables.sections.items():
+            restore.add_section(kind, take)
         return restore
 
     def restored(self) -> None:
@@ -503,7 +532,7 @@ class Machine:
             detached.before_close(session, command.attachment, gently=command.gently)
             is_current = not command.attachment or command.attachment in session.attachments
             if is_current and not detached.outlast_promises(session, is_closed=True):
-                self._end_session(session, failures.session_closed(session.id))
+                self._end_session(session, failures.session_closed(session.id), CLOSED)
         return _DONE
 
     def _stop_lease_renewal(self, session: Session) -> None:
@@ -545,7 +574,7 @@ class Machine:
             detached = _session_view(session).detached
             if detached is None or detached.attempt != KEEPS_ANSWER:
                 self._entry.effects.expired = self._describe_expired(session, "" if detached is None else detached.name)
-            self._end_session(session, failures.session_expired(session.id))
+            self._end_session(session, failures.session_expired(session.id), EXPIRED)
 
     def _describe_expired(self, session: Session, name: str) -> ExpiredSession:
         holders = [each for each in self._registry.resources if isinstance(each, Claims | Elections | Groups)]
@@ -553,8 +582,9 @@ class Machine:
         held, first = tuple(dict.fromkeys(islice(paths, HELD_NAMED_MAX))), session.first
         return ExpiredSession(session.id, None if first is None else first.owner, session.token_name, name, held)
 
-    def _end_session(self, session: Session, answer: Failed) -> None:
+    def _end_session(self, session: Session, answer: Failed, how: str) -> None:
         self._before_change(session.attachments.values())
+        self._runs.before_session_end(session, how)
         self._detached_sessions.ended(session)
         self._session_cleanup.end(self._sessions.end(session), answer)
         self._entry.effects.closed.append(session.id)
@@ -584,6 +614,7 @@ class Machine:
             return failures.invalid("session", "is detached, and has one attachment: close the session")
         if session is not None and attachment is not None:
             self._before_change([attachment])
+            self._runs.forget(attachment)
             answer = failures.attachment_closed(session.id, attachment.id)
             self._session_cleanup.end([self._sessions.detach(session, attachment)], answer)
             if attachment.dismissed:

@@ -42,6 +42,9 @@ def tear_down(machine: Machine, budget: int) -> bool:
     pending = machine._pending.tables
     for items in (pending.places, pending.by_task_id, pending.paths, pending.forgettable):
         budget -= _drop_sorted(items, budget)
+    runs = machine._runs.tables
+    for keys in (runs.due, runs.reported, runs.by_subject, runs.announced):
+        budget -= _drop_sorted(keys, budget)
     streams = machine._streams
     for table in (
         machine._elections._candidacies,
@@ -53,6 +56,13 @@ def tear_down(machine: Machine, budget: int) -> bool:
         machine._locks._last_holders.older,
         machine._locks.last_runs.newer,
         machine._locks.last_runs.older,
+        runs.open_by_session,
+        runs.lost_by_session,
+        runs.open_counts,
+        runs.by_id,
+        runs.by_token,
+        runs.doubts,
+        runs.successes,
         machine._entry.awaited_locks.callbacks,
         machine._values._witnesses,
         machine.logs,

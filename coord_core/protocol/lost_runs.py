@@ -21,7 +21,7 @@ from coord_core.types import FencingToken, SessionId
 TEXT_BYTES_MAX = 1_024
 SUMMARY_BYTES_MAX = 2_048
 NOTE_BYTES_MAX = 64 * 1024
-#: Maximum number of runs in one page, and of tokens or sessions in one operation.
+#: Maximum number of runs in one page, and of tokens in one operation.
 RUNS_MAX = 100
 
 #: How a session has ended: its lease ran out, it was closed, or an operator ended it and its lease ran out.
@@ -73,11 +73,11 @@ class EndDoubt(CommandStruct, frozen=True, tag=90):
 
 
 class WithdrawRuns(OperationStruct, frozen=True, tag=90):
-    """A worker is back: forget the runs of its former sessions at this place, in any state.  Answers `RunsChanged`."""
+    """A worker is back: forget the runs of a former session at this place, in any state.  Answers `RunsChanged`."""
 
     path: str
-    #: They need not have ended yet.
-    sessions: tuple[SessionId, ...]
+    #: It need not have ended yet.
+    session: SessionId
 
 
 class SettleRuns(OperationStruct, frozen=True, tag=91):

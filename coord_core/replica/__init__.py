@@ -14,6 +14,7 @@ The server's loop and the simulator use the same code.
 - `reads`: rounds of confirmation by a majority, shared by reads, keep-alives and expiry checks.
 - `leader_state`: the state that only a leader has.  `leases`: how long each session lives, on the leader's clock. `revocations`:
   blocks the lease renewals of a process until it has acknowledged a revocation.  `idle_time`: when an idle leader logs the time.
+  `doubts`: how long the worker of an ended session has to come back, before its runs are lost.
 - `push/`: messages that clients get without a request.
 - `record_buffer`: messages of topics on their way to the disk.  `fetches`: answers clients that read them.
 - `entry_format`: the format of a log entry.

@@ -21,6 +21,7 @@ from coord_core.machine import Machine, SessionView
 from coord_core.machine.base import failures
 from coord_core.protocol.commands import HTTP_SESSION_SUFFIX, ExpireSession, SetMachineVersion, Tick
 from coord_core.protocol.locks import ListedSession, LockState, SessionRows
+from coord_core.protocol.lost_runs import EndDoubt
 from coord_core.protocol.messages import ATTACHED, KeptAlive, Reply, ServerMessage, Told, keep_alive_interval_ms
 from coord_core.protocol.parking import ParkedScan, ParkingFetch
 from coord_core.protocol.queries import SessionInfo, SessionState
@@ -28,6 +29,7 @@ from coord_core.protocol.results import Failed
 from coord_core.protocol.revocations import EndRevocation
 from coord_core.protocol.topics import TopicFetch
 from coord_core.protocol.unions import Answer, Command, Query
+from coord_core.replica.doubts import DoubtTracker
 from coord_core.replica.fetches import Fetches
 from coord_core.replica.idle_time import IdleTime
 from coord_core.replica.leases import Leases
@@ -75,6 +77,7 @@ class LeaderState:
         "_timeline",
         "_unseen",
         "_work",
+        "doubts",
         "raises_version",
         "term",
     )
@@ -107,8 +110,9 @@ class LeaderState:
         #: The connection over which each session was last opened or renewed with this leader.
         self._heard_on: dict[SessionId, int] = {}
         self._revocations = RevocationTracker(machine)
-        #: Revocations (such as lock breaks) whose grace period is over.  The next proposal has an EndRevocation for each.
-        self._overdue: list[EndRevocation] = []
+        self.doubts = DoubtTracker(machine)
+        #: The commands for revocations (such as lock breaks) and doubts whose time is over.  The next proposal has them.
+        self._overdue: list[EndRevocation | EndDoubt] = []
         #: Sessions that this leader has decided to expire, after a quorum has confirmed its leadership.  A session stays here until
         #: its ExpireSession is applied, and its keep-alives get no answer.
         self._expiring: set[SessionId] = set()
@@ -148,7 +152,7 @@ class LeaderState:
         return bool(self._unseen)
 
     def check_expiries(self, now_ms: int, lease_ms: int) -> None:
-        """Request a confirmed round for every lease that has ended, and find the revocations that have timed out."""
+        """Request a confirmed round for every lease that has ended, and find the revocations and doubts that have timed out."""
         if self._unseen:
             for session in self._unseen[-LEASES_PER_TURN:]:
                 self._get_session(session)
@@ -157,6 +161,7 @@ class LeaderState:
         for attachment in self._absent.due(lease_ms, LEASES_PER_TURN):
             self._absent.end(attachment)
         self._overdue += self._revocations.due(lease_ms, self.stamp_ms(now_ms), EXPIRIES_PER_TURN)
+        self._overdue += self.doubts.due(lease_ms, EXPIRIES_PER_TURN)
         for session in self._leases.due(lease_ms, EXPIRIES_PER_TURN):
             deadline_ms = self._leases.deadline_ms(session)
             if deadline_ms is not None and not self._reads.add(ExpiryCheck(session, deadline_ms)):
@@ -206,6 +211,8 @@ class LeaderState:
                 self.raises_version = False
             elif type(command) is EndRevocation:
                 self._revocations.retry(command)
+            elif type(command) is EndDoubt:
+                self.doubts.retry(command)
             elif type(command) is ExpireSession:
                 self._expiring.discard(command.session)
                 self._ending.pop(command.session, None)

@@ -931,6 +931,8 @@ class Replica:
                 leader_state.dismiss(session)
             for session in done.closed:
                 leader_state.closed(session)
+            for session in done.doubted:
+                leader_state.doubts.watch(session, lease_ms)
         if done.closed and self._catch_up.is_done:
             effects.facts.append(SessionsEnded(index, tuple(done.closed), done.expired))
         return done.work + done.effort

@@ -34,6 +34,7 @@ from coord_core.protocol.jobs import (
 )
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
+from coord_core.protocol.lost_runs import DismissRuns, SettleRuns, Will, WithdrawRuns
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
 from coord_core.protocol.parking import (
     CallNext,
@@ -449,7 +450,8 @@ def _acquire_all(it: Everything) -> GeneratedRequest:
     if chance < 0.25:
         granted = it.among(AcquireAll, lambda job: isinstance(job.answer, AllGranted) and bool(job.operation.held_paths))
         path = draw.choice(granted.operation.held_paths)
-        return granted.process, (SemaphoreRelease if "semaphore" in path else LockRelease)(path, granted.answer.token)
+        release = SemaphoreRelease if "semaphore" in path else LockRelease
+        return granted.process, release(path, granted.answer.token, succeeded=draw.random() < 0.5)
     times = draw.choice((None, None, 300)), draw.choice((2, 100)), draw.choice((10, 100, 2_000)), draw.choice((50, 1_000))
     wait = Wait(draw.randbytes(3), *times, draw.choice(("", "", "group")), draw.random() < 0.1, draw.choice(("", it.path("done"))))
     wait = replace(wait, label=draw.choice(("", "one", "two")))
@@ -461,7 +463,9 @@ def _acquire_all(it: Everything) -> GeneratedRequest:
     flags = draw.choice(("", "", "", "one")), draw.random() < 0.1, draw.random() < 0.3, draw.choice(("", "fast", "slow"))
     copies = draw.choice(("", "", it.path("done"))), None, draw.choice(("", "", it.path("own"))), draw.random() < 0.2
     names = it.path("parking", 3), draw.choice(_JOB_KEYS), f"piece {draw.randrange(8)}"
-    return it.anyone(), AcquireAll(*names, it.owner(), needs, *flags, *copies, wait, draw.choice((0, 1_000, 100_000)))
+    return it.anyone(), AcquireAll(
+        *names, it.owner(), needs, *flags, *copies, wait, draw.choice((0, 1_000, 100_000)), will=_will(it)
+    )
 
 
 def _retake(it: Everything) -> GeneratedRequest:
@@ -474,7 +478,7 @@ def _retake(it: Everything) -> GeneratedRequest:
     job, token = granted.operation, granted.answer.token
     permits = tuple(HeldPermits(need.path, need.amount, need.limit, token) for need in job.needs if need.kind == PERMITS)
     lost = it.random.choice(((granted.process.session,), (granted.process.session,), ()))
-    return it.anyone(), Retake(job.owner, permits, lost, job.own_lock, job.checks_label)
+    return it.anyone(), Retake(job.owner, permits, lost, job.own_lock, job.checks_label, job.will)
 
 
 def _recheck(it: Everything) -> GeneratedRequest:
@@ -488,6 +492,31 @@ def _expire(it: Everything) -> GeneratedRequest:
 def _pause(it: Everything) -> GeneratedRequest:
     path = it.random.choice((it.path("pause", 2), it.path("semaphore")))
     return it.anyone(), Pause(path, it.random.choice((None, 0, 20, 200)), it.random.choice((0, 100)))
+
+
+# --- lost runs -------------------------------------------------------------------------------------------------------------------
+
+
+def _will(it: Everything) -> Will | None:
+    draw = it.random
+    will = Will(it.path("outbox", 2), f"run {draw.randrange(50)}", draw.choice(("", "a", "a", "b")), b"summary", draw.randbytes(3))
+    return draw.choice((will, will, will, None))
+
+
+def _some_runs(it: Everything) -> tuple[int, ...]:
+    return tuple(it.random.choices(it.runs, k=min(3, len(it.runs))))
+
+
+def _withdraw_runs(it: Everything) -> GeneratedRequest:
+    return it.anyone(), WithdrawRuns(it.path("outbox", 2), it.random.choice((*it.doubted, it.random.choice(it.processes).session)))
+
+
+def _settle_runs(it: Everything) -> GeneratedRequest:
+    return it.anyone(), SettleRuns("/outbox", _some_runs(it), _some_runs(it)[:1])
+
+
+def _dismiss_runs(it: Everything) -> GeneratedRequest:
+    return it.anyone(), DismissRuns(it.path("outbox", 2), None if it.random.random() < 0.2 else _some_runs(it))
 
 
 # --- pending calls ---------------------------------------------------------------------------------------------------------------
@@ -659,6 +688,9 @@ OPERATIONS: dict[type, Callable[[Everything], GeneratedRequest]] = {
     Recheck: _recheck,
     Expire: _expire,
     Pause: _pause,
+    WithdrawRuns: _withdraw_runs,
+    SettleRuns: _settle_runs,
+    DismissRuns: _dismiss_runs,
     PutCall: _put_call,
     KeepDuplicate: _keep_duplicate,
     DeleteCall: _delete_call,

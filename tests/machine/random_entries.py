@@ -29,8 +29,10 @@ from coord_core.protocol.commands import (
     SetMachineVersion,
     Tick,
 )
+from coord_core.protocol.jobs import AllGranted
 from coord_core.protocol.limiters import RateRefused
 from coord_core.protocol.locks import LockAcquire
+from coord_core.protocol.lost_runs import EndDoubt
 from coord_core.protocol.parking import ParkingFull
 from coord_core.protocol.ranges import RequestRanges
 from coord_core.protocol.remote_calls import WorkSubmit
@@ -102,6 +104,10 @@ class Everything:
         self._waiting: dict[tuple[int, int], tuple[Process, Operation, LogIndex]] = {}
         # The commands that the leader proposes when the leases of revoked holders have expired.
         self._revoked: deque[EndRevocation] = deque(maxlen=20)
+        #: The ended sessions whose runs are in doubt.
+        self.doubted: deque[SessionId] = deque(maxlen=20)
+        #: The tokens of recent jobs.
+        self.runs: deque[FencingToken] = deque(maxlen=20)
         # The session, the path and the token of recent grants to detached sessions.
         self._detached_grants: deque[tuple[SessionId, str, FencingToken]] = deque(maxlen=6)
         # Whether the machine has the newest version; the last log index; and how many of the next entries must have no request.
@@ -137,6 +143,8 @@ class Everything:
             return self._end_process(draw.choice(self.processes))
         if chance > 0.965 - 0.01 * crowd:
             return draw.choice((Tick(), Tick(), Tick(), SetMachineVersion(self.version)))
+        if self.doubted and draw.random() < 0.02:
+            return EndDoubt(self.doubted.popleft())
         if self._revoked and chance > 0.95 - 0.01 * crowd:
             return self._revoked.popleft()
         if self._is_newest and self._detached_grants and chance > 0.92 - 0.01 * crowd:
@@ -276,6 +284,7 @@ class Everything:
         self._is_newest |= command == SetMachineVersion(VERSION_MAX)
         if applied.effects is not None:
             self._revoked.extend(EndRevocation(session, index) for session in applied.effects.revoked)
+            self.doubted.extend(applied.effects.doubted)
         if isinstance(command, Call):
             self._receive_call_result(index, command, applied)
         elif not isinstance(result, REFUSALS):
@@ -285,6 +294,8 @@ class Everything:
                 is_renumbered = isinstance(command, HandOff) or command.session in applied.leased
                 self._leases[command.session] = index if is_renumbered else self._leases[command.session]
         match result:
+            case AllGranted(token=token):
+                self.runs.append(token)
             case SessionOpened(session=session, attachment=attachment, generation=generation):
                 self._leases[session] = generation
                 self._add_process(Process(session, attachment))

@@ -171,3 +171,12 @@ LAST_RUNS_KEPT = 10_000
 
 #: Maximum number of waiters in a response to LockInfo.  Keeps the response below CLIENT_FRAME_BYTES_MAX.
 WAITERS_NAMED_MAX = 1_000
+
+#: Maximum number and size of all wills and lost runs, and number of wills of one session.  Further jobs start without their wills.
+RUNS_KEPT_MAX = 100_000
+RUNS_BYTES_MAX = 128 * 1024 * 1024
+WILLS_PER_SESSION_MAX = 10_000
+#: One entry makes at most this many runs lost, or withdraws them, or ends their reports.
+RUNS_CHANGED_MAX = 500
+#: A page of lost runs ends when it has this size.  A size counts the characters of texts, so a page may have four times the bytes.
+RUNS_PAGE_BYTES_MAX = 128 * 1024

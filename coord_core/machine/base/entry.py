@@ -39,6 +39,8 @@ class EntryEffects(msgspec.Struct, gc=False):
     #: Sessions that an operator is ending, if the replicated state cannot record this.  That is the case before
     #: VERSION_REVOCATIONS, and for a session without a client process.
     dismissed: list[SessionId] = []
+    #: The ended sessions for which the leader must propose `EndDoubt`.
+    doubted: list[SessionId] = []
     #: The kind and path of the streams that got a record, in order, and the subscriptions that ended.
     emitted: list[tuple[str, str]] = []
     unsubscribed: list[SubscriptionId] = []

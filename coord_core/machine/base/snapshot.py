@@ -10,7 +10,7 @@ removed in the meantime:
   (`Machine._apply_client_request`, `Machine._before_change`, `CurrentEntry.reply`, `Revocations`, `SessionCleanup`).
 - Everything that was written has the snapshot's number.  Resources that were created later also get it (`Names.bind`), and later
   attachments are recognized by their own number.  So a part skips what is too new, and what was removed was written before.
-- Records of streams, rows of access tokens and last runs don't change.  They are listed when the snapshot starts.
+- Records of streams, rows of access tokens, last runs and lost runs don't change.  They are listed when the snapshot starts.
 - Sessions don't change either, they only end.  They are listed when the snapshot starts.
 
 The sections have an order (see `snapshot_format`).  A row that is written before its section is kept until then.

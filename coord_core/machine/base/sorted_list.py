@@ -64,6 +64,15 @@ class SortedList[T: Key]:
             del self.blocks[-1]
         return items
 
+    def count(self, start: Key, end: Key) -> int:
+        """Return the number of items from one key to before another one.  The keys may be prefixes."""
+        return self._count_before(end) - self._count_before(start)
+
+    def _count_before(self, key: Key) -> int:
+        at = bisect_left(self.blocks, key, key=_last_item)
+        in_block = bisect_left(self.blocks[at], key) if at < len(self.blocks) else 0
+        return sum(map(len, islice(self.blocks, at))) + in_block
+
     def since(self, key: Key = ()) -> Iterator[T]:
         """Yield the items from a key on.  The key may be a prefix.  The list must not change during the iteration."""
         at = bisect_left(self.blocks, key, key=_last_item)

@@ -49,6 +49,7 @@ What each version added:
         a value can be written on the condition that other paths are free (`values`)
         a value can be the witness of a lock, and ends when another client gets that lock (`values`)
         single limits of a topic can change, and an age that nobody has chosen deletes nothing that a group has not read (`topics`)
+        a job with a will leaves a record if its session ends while it runs (`lost_runs`)
 """
 
 from coord_core.errors import ReleaseTooOld

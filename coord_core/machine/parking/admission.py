@@ -26,6 +26,7 @@ from coord_core.machine.locks.claims import owner_of
 from coord_core.machine.locks.limiters import Limiter, Limiters, check_rate
 from coord_core.machine.locks.locks import Lock, Locks
 from coord_core.machine.locks.semaphores import Semaphore, Semaphores, check_permits
+from coord_core.machine.lost_runs.runs import Runs, check_will
 from coord_core.machine.parking.jobs import Job, JobQueue, Progress, route_path, terms_of
 from coord_core.machine.parking.key_queues import KeyQueue, Lot, Piece
 from coord_core.machine.parking.parking import Parking
@@ -79,6 +80,7 @@ class Admission:
         "_parking",
         "_pending",
         "_rooms",
+        "_runs",
         "_scheduler",
         "_semaphores",
         "_tables",
@@ -94,8 +96,9 @@ class Admission:
         limiters: Limiters,
         values: Values,
         pending: Pending,
+        runs: Runs,
     ) -> None:
-        self._pending = pending
+        self._pending, self._runs = pending, runs
         self._entry, self._names = context.entry, context.names
         self._parking, self._tables, self._rooms, self._scheduler = parking, parking.tables, parking.rooms, parking.scheduler
         self._locks, self._semaphores, self._limiters, self._values = locks, semaphores, limiters, values
@@ -111,7 +114,8 @@ class Admission:
         owner = owner_of(attachment, operation.owner)
         if isinstance(owner, Failed):
             return owner
-        lot = _check(operation) or self._check_paths(operation) or self._names.find(operation.path, Lot)
+        failure = _check(operation) or check_will(operation.will) or self._check_paths(operation)
+        lot = failure or self._names.find(operation.path, Lot)
         if isinstance(lot, Failed):
             return lot
         mark = self._values.read(operation.done) if operation.done else None
@@ -303,6 +307,8 @@ class Admission:
         if operation.queued is not None:
             self._values.delete(ValueDelete(*operation.queued))
             self._pending.on_started(*operation.queued, operation.owner.label, in_order=operation.in_order)
+        if operation.will is not None:
+            self._runs.start(attachment, request, operation)
         return None
 
     def _counts_as_turn(self, operation: AcquireAll) -> bool:
@@ -317,6 +323,7 @@ class Admission:
                 number = request_of_part(request, part)
                 if not self._locks.withdraw(attachment, number, answer):
                     self._semaphores.withdraw(attachment, number, answer)
+            self._runs.forget(attachment, request)
             attachment.window.settle(request, answer)
 
     def _end_turn(self, lot: Lot | None, operation: AcquireAll) -> None:

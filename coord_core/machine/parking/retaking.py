@@ -6,7 +6,7 @@ Rules:
 - If a lost session still has a hold of the job, the same entry ends that hold.  So the job never counts twice, and nobody gets in
   between.
 - A lock is never shared.  If another holder has the job's own lock, or a lock at the path of its permits, nothing changes.
-- The new holds are like those of `admission`, and nothing else is stored.
+- The new holds are like those of `admission`.  The new will replaces the former one, which has the same id (`lost_runs`).
 """
 
 from collections.abc import Mapping
@@ -19,6 +19,7 @@ from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.locks.claims import Claim, owner_of
 from coord_core.machine.locks.locks import Lock, Locks
 from coord_core.machine.locks.semaphores import Semaphore, Semaphores, check_permits
+from coord_core.machine.lost_runs.runs import Runs, check_will
 from coord_core.machine.parking.admission import request_of_part
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.jobs import HOLDERS_MAX, LOST_SESSIONS_MAX, NEEDS_MAX, AllGranted, Blocked, HeldPermits, Retake
@@ -32,11 +33,11 @@ _SCANS_PER_CHANGE = 16
 
 
 class Retaking:
-    __slots__ = ("_entry", "_locks", "_names", "_semaphores", "_sessions")
+    __slots__ = ("_entry", "_locks", "_names", "_runs", "_semaphores", "_sessions")
 
-    def __init__(self, context: Context, locks: Locks, semaphores: Semaphores) -> None:
+    def __init__(self, context: Context, locks: Locks, semaphores: Semaphores, runs: Runs) -> None:
         self._entry, self._names, self._sessions = context.entry, context.names, context.sessions
-        self._locks, self._semaphores = locks, semaphores
+        self._locks, self._semaphores, self._runs = locks, semaphores, runs
 
     @property
     def operations(self) -> Mapping[type[Any], OperationHandler]:
@@ -48,7 +49,12 @@ class Retaking:
         owner = owner_of(attachment, operation.owner)
         if isinstance(owner, Failed):
             return owner
-        failure = _check(operation) or self._check_lost(attachment, operation) or self._check_paths(operation)
+        failure = (
+            _check(operation)
+            or check_will(operation.will)
+            or self._check_lost(attachment, operation)
+            or self._check_paths(operation)
+        )
         if failure is not None:
             return failure
         blocked = self._find_operator(operation) or self._find_copy(operation) or self._find_lock(operation)
@@ -62,6 +68,8 @@ class Retaking:
         if operation.own_lock:
             number = request_of_part(request, len(operation.permits))
             self._locks.take_over(Claim(operation.own_lock, attachment, number, owner, now_ms))
+        if operation.will is not None:
+            self._runs.start(attachment, request, operation)
         return AllGranted(FencingToken(self._entry.index))
 
     def _former_hold(self, held: HeldPermits, operation: Retake) -> Claim | None:

@@ -294,7 +294,7 @@ BarrierInfo skip
 ParkedList skip
 Will place id subject summary note
 EndDoubt session
-WithdrawRuns path sessions
+WithdrawRuns path session
 SettleRuns path announced withdrawn
 DismissRuns path tokens
 RunsChanged count has_more

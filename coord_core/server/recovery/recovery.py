@@ -67,6 +67,7 @@ def recover(source: Place, target: Place, clock: Callable[[], float] = time.time
         machine, fresh = machine_of(restored)
         machine.access.credentials = RecordedCredentials()  # the new cluster's nodes may have another secret
         machine.end_witnesses()
+        machine.forget_wills()
         end = end_of(restored)
         metadata = first_snapshot_metadata(end, clock())
         bootstrap = bootstrap_after(restored, metadata, name=MEMBER_NAME if isinstance(target, str) else name)

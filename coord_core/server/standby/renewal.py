@@ -104,6 +104,7 @@ def end_sessions(machine: Machine, index: LogIndex, waited_ms: int) -> int:
     """
     machine.apply(index, machine.time_ms, Tick())
     machine.end_witnesses()
+    machine.forget_wills()
     # Before ending any session, compute how long each session keeps its locks.  The order matters: ending a session passes its
     # locks to the next waiters, but those clients were never notified, and so must not count as holders.
     holds_ms = {session.session: _remaining_hold_ms(machine, session, waited_ms) for session in _list_sessions(machine)}

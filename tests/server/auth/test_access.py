@@ -11,10 +11,12 @@ import coord_core
 from coord_core.access import Role
 from coord_core.access.entries import hash_of
 from coord_core.cli.exits import Exit
+from coord_core.client.lost_runs import LostRuns
 from coord_core.client.pending import PendingCalls
 from coord_core.protocol.bus import SECRET_BYTES, station_of
 from coord_core.protocol.pending import PendingCall
 from coord_core.server.auth import credential_reloader
+from coord_core.types import FencingToken, SessionId
 from tests.access.table import ROWS, documented_roles
 from tests.support.access_cluster import Cluster, work
 from tests.support.dev_cluster import coord
@@ -122,6 +124,10 @@ def pending_calls(cluster: Cluster, token: str) -> PendingCalls:
     return PendingCalls(cluster.client(token), cluster.path("outbox"))
 
 
+def lost_runs(cluster: Cluster, token: str) -> LostRuns:
+    return LostRuns(cluster.client(token), cluster.path("lost"))
+
+
 def detach(cluster: Cluster, token: str) -> None:
     with coord_core.Client(cluster.url(token), detached=coord_core.Detached(cluster.path())) as client:
         client.lock(cluster.path()).acquire()
@@ -214,11 +220,18 @@ ACTIONS: dict[str, dict[str, Action]] = {
         "take": lambda cluster, token: pending_calls(cluster, token).take("route"),
         "delete": lambda cluster, token: pending_calls(cluster, token).delete(cluster.path(), "1"),
     },
+    "see lost runs": {"list": lambda cluster, token: lost_runs(cluster, token).reported()},
+    "announce and withdraw lost runs": {
+        "notes": lambda cluster, token: lost_runs(cluster, token).due(),
+        "settle": lambda cluster, token: lost_runs(cluster, token).settle(announced=[FencingToken(1)]),
+        "withdraw": lambda cluster, token: lost_runs(cluster, token).withdraw([SessionId(0)]),
+    },
     "continue a detached session": {"client": detach},
     "break a lock": {
         "client": lambda cluster, token: break_lock(cluster, token, by_command=False),
         "command": lambda cluster, token: break_lock(cluster, token, by_command=True),
     },
+    "dismiss lost runs": {"all": lambda cluster, token: lost_runs(cluster, token).dismiss_all()},
     "remove a member from a group": {
         "client": lambda cluster, token: remove_member(cluster, token, by_command=False),
         "command": lambda cluster, token: remove_member(cluster, token, by_command=True),
