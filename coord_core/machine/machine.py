@@ -50,6 +50,7 @@ from coord_core.machine.base.snapshot_format import CHUNK_BYTES_MAX, ChunkWriter
 from coord_core.machine.base.snapshot_restore import SnapshotRestore
 from coord_core.machine.base.streams import RECORD, Stream, Streams
 from coord_core.machine.base.versions import VERSION_MAX, VERSION_REVOCATIONS, check_known
+from coord_core.machine.base.wall_clock import WallClock
 from coord_core.machine.detached_sessions import DetachedSessions
 from coord_core.machine.groups.elections import Elections
 from coord_core.machine.groups.groups import Groups
@@ -90,6 +91,7 @@ from coord_core.protocol.commands import (
     OpenAttachment,
     OpenDetached,
     OpenSession,
+    RecordClock,
     RecordLostWrites,
     SetMachineVersion,
     Tick,
@@ -202,6 +204,7 @@ class Machine:
             EndDoubt: self._runs.end_doubt,
             Tick: self._tick,
             SetMachineVersion: self._set_version,
+            RecordClock: self._record_clock,
             RecordLostWrites: self._record_lost_writes,
             ClearLostWrites: self._clear_lost_writes,
             AddAccess: self.access.add,
@@ -240,6 +243,11 @@ class Machine:
         return self._entry.lost_writes
 
     @property
+    def wall_clock(self) -> WallClock:
+        """The wall clocks that leaders have logged."""
+        return self._entry.wall_clock
+
+    @property
     def rolling_hash(self) -> int:
         """64 bits that depend on every entry and its effects.  If they differ at the same index, the states differ.
 
@@ -275,18 +283,18 @@ class Machine:
         self._elections.elect_due()
         self._entry.has_more = self._session_cleanup.run_step()
 
-    def query(self, query: Query, time_ms: int = 0) -> Answer:
+    def query(self, query: Query, time_ms: int = 0, wall_clock: WallClock | None = None) -> Answer:
         """Answer from the current state.  Call it after a quorum has confirmed the leader.
 
         `time_ms`: the current cluster time, if the leader knows that it is later than the last entry.  Durations in the answer are
-        relative to it.
+        relative to it.  `wall_clock`: the leader's, which may have a period that is not applied yet.
         """
-        entry, applied_ms = self._entry, self._entry.time_ms
-        entry.time_ms = max(applied_ms, time_ms)
+        entry, applied = self._entry, (self._entry.time_ms, self._entry.wall_clock)
+        entry.time_ms, entry.wall_clock = max(entry.time_ms, time_ms), wall_clock or entry.wall_clock
         try:
             return self._queries[type(query)](query)
         finally:
-            entry.time_ms = applied_ms
+            entry.time_ms, entry.wall_clock = applied
 
     def next_deadline_ms(self) -> int | None:
         """Return the cluster time at which the next entry is needed.  It can be in the past.  None: nothing to do."""
@@ -463,7 +471,8 @@ class Machine:
         resources = [resource.state() for resource in self._registry.resources]
         lost = () if entry.lost_writes == NOTHING_LOST else (entry.lost_writes,)
         runs = self._locks.last_runs.state() + self._runs.tables.state()
-        return sha256(_canonical_encoder.encode((state, resources, *lost, *self.access.rows(), *runs))).digest()
+        periods = entry.wall_clock.periods
+        return sha256(_canonical_encoder.encode((state, resources, *lost, *periods, *self.access.rows(), *runs))).digest()
 
     # --- snapshots ---------------------------------------------------------------------------------------------------------------
 
@@ -472,7 +481,8 @@ class Machine:
         assert self._entry.snapshot is None, "one snapshot at a time"
         entry = self._entry
         lost = None if entry.lost_writes == NOTHING_LOST else entry.lost_writes
-        header = Header(entry.version, entry.index, entry.time_ms, self._timers.next_id, self._rolling.value, lost)
+        wall_clock = entry.wall_clock if entry.wall_clock.periods else None
+        header = Header(entry.version, entry.index, entry.time_ms, self._timers.next_id, self._rolling.value, lost, wall_clock)
         self._snapshots += 1
         writer = ChunkWriter(header, chunk_bytes)
         snapshot = Snapshot(self._snapshots, header.index, writer, self._sessions, self._names, self._registry, self._streams)
@@ -631,6 +641,9 @@ class Machine:
         if command.version > self._entry.version:
             self._entry.set_version(command.version)
             self._rolling.reset()
+
+    def _record_clock(self, command: RecordClock) -> None:
+        self._entry.wall_clock = self._entry.wall_clock.recorded(self._entry.time_ms, command.unix_ms)
 
     def _record_lost_writes(self, command: RecordLostWrites) -> None:
         waiters = sum(claims.waiters_total for claims in self._claimed if issubclass(claims.named, Semaphore))

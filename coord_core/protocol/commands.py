@@ -172,6 +172,13 @@ class SetMachineVersion(CommandStruct, frozen=True, tag=8):
     version: int
 
 
+class RecordClock(CommandStruct, frozen=True, tag=26):
+    """Proposed by the leader when its wall clock has run away from cluster time, as it does while there is no leader."""
+
+    #: The Unix time at the entry's timestamp.
+    unix_ms: int
+
+
 class RecordLostWrites(CommandStruct, frozen=True, tag=20):
     """Proposed by the leader when a node has had committed entries that the majority has lost.  All nodes report them from here on.
 
@@ -193,7 +200,7 @@ class ClearLostWrites(CommandStruct, frozen=True, tag=21):
 
 #: Commands that only the leader may propose.  A client that sends one is refused.
 LEADERS_OWN: frozenset[type] = frozenset(
-    {ExpireSession, EndRevocation, EndDoubt, Tick, SetMachineVersion, RecordLostWrites, RecordCredentials}
+    {ExpireSession, EndRevocation, EndDoubt, Tick, SetMachineVersion, RecordClock, RecordLostWrites, RecordCredentials}
 )
 
 

@@ -25,7 +25,7 @@ class Candidate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner: Owner
     #: The epoch in which this candidate leads.  0 if it is not the leader.
     epoch: Epoch
-    #: Milliseconds of cluster time since the candidate was elected, or since it joined the election.
+    #: Milliseconds since the candidate was elected, or since it joined the election.
     since_ms: int
 
 

@@ -20,7 +20,7 @@ class GroupMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
         attachment: The process in that session.
         owner: Host, process id and label.
         metadata: The bytes that it passed to `join` or `update`.
-        since_ms: Milliseconds of cluster time since it joined.
+        since_ms: Milliseconds since it joined.
     """
 
     member: MemberId

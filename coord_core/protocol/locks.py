@@ -30,7 +30,7 @@ class LockParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attachment: AttachmentId
     #: Its host, process id and label.
     owner: Owner
-    #: Milliseconds of cluster time since the grant (holder) or the request (waiter).
+    #: Milliseconds since the grant (holder) or the request (waiter).
     since_ms: int
     #: The holder's fencing token.  0 for a waiter.
     token: FencingToken = FencingToken(0)
@@ -59,7 +59,7 @@ class LastHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: SessionId
     owner: Owner
     token: FencingToken
-    #: How long the lock was held, and how long ago that ended, in milliseconds of cluster time.
+    #: How long the lock was held, and how long ago that ended, in milliseconds.
     held_ms: int
     ago_ms: int
     #: How the hold ended: "released", "cancelled" (the request was cancelled after the grant), "closed" (the holder closed or left

@@ -56,8 +56,7 @@ class LostRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: SessionId
     #: EXPIRED, CLOSED or DISMISSED.
     how: str
-    #: Milliseconds of cluster time from its first grant to the end of its session, and since then.  Cluster time stands still in an
-    #: outage, so put the start by the wall clock into the summary if a page shows a time of day.
+    #: For how long the run had held its locks when its session ended, and how long ago that was.
     ran_ms: int
     ago_ms: int
     is_announced: bool

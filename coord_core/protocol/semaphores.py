@@ -89,7 +89,7 @@ class SemaphoreParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attachment: AttachmentId
     #: Its host, process id and label.
     owner: Owner
-    #: Milliseconds of cluster time since the grant or the request.
+    #: Milliseconds since the grant or the request.
     since_ms: int
     #: The fencing token of its grant.
     token: FencingToken

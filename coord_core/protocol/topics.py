@@ -271,7 +271,7 @@ class ClaimRefused(ResultStruct, frozen=True, tag=34):
     """Another attachment has claimed the group."""
 
     owner: Owner
-    #: Milliseconds of cluster time since the current consumer got exclusive use of the group.
+    #: Milliseconds since the current consumer got exclusive use of the group.
     since_ms: int
 
 

@@ -338,6 +338,7 @@ Command = (
     | commands.OpenDetached
     | commands.HandOff
     | commands.ExtendDetached
+    | commands.RecordClock
     | commands.RecordLostWrites
     | commands.ClearLostWrites
     | revocations.EndRevocation

@@ -16,6 +16,7 @@ import msgspec
 
 from coord_core.errors import START_ANEW, StorageCorrupt
 from coord_core.machine import Machine
+from coord_core.machine.base.wall_clock import WallClock
 from coord_core.machine.parking.parking_queries import StoredDelivery
 from coord_core.protocol.messages import ServerMessage, Told
 from coord_core.protocol.parking import Delivery, ParkedPage, ParkedScan, ParkingFetch, ParkingFetched
@@ -46,6 +47,12 @@ class RecordRead:
 
 
 _BUSY = Failed("Busy", f"{FETCHES_MAX} reads of messages are waiting for the disk; try again in a moment", {"limit": FETCHES_MAX})
+
+
+def _backdated(record: TopicRecord, wall_clock: WallClock) -> TopicRecord:
+    """Return the record for a client, which takes its age from its timestamp: earlier by the outages since then."""
+    missed_ms = wall_clock.missed_ms(record.time_ms)
+    return msgspec.structs.replace(record, time_ms=record.time_ms - missed_ms) if missed_ms else record
 
 
 class _ParkingFetchCollector:
@@ -86,7 +93,7 @@ class Fetches:
 
     # --- requests ----------------------------------------------------------------------------------------------------------------
 
-    def fetch(self, origin: Origin, query: TopicFetch, machine: Machine, now_ms: int) -> None:
+    def fetch(self, origin: Origin, query: TopicFetch, machine: Machine, now_ms: int, wall_clock: WallClock) -> None:
         """Answer a client's fetch, which a majority has confirmed.  `now_ms`: cluster time."""
         placed = machine.topics.locate(query, now_ms)
         if isinstance(placed, Failed) or placed.next >= placed.end:
@@ -95,7 +102,7 @@ class Fetches:
 
         def on_records(records: list[TopicRecord]) -> None:
             # Messages that were published meanwhile belong to a later fetch.
-            known = tuple(record for record in records if record.offset < placed.end)
+            known = tuple(_backdated(record, wall_clock) for record in records if record.offset < placed.end)
             following = known[-1].offset + 1 if known else placed.next
             self._reply(origin, msgspec.structs.replace(placed, records=known, next=following))
 

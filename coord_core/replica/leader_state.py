@@ -9,17 +9,18 @@ sees a session when a client asks about it or renews it, and at the latest withi
 
 Cluster time is the timestamp of the last applied entry plus the leader's monotonic time since it became ready.  Without a leader,
 cluster time stops, so sessions outlive a failover.  An idle leader logs the time for its successor (`idle_time`).  A node with a
-`timeline` takes cluster time and the ends of leases from there.
+`timeline` takes cluster time and the ends of leases from there.  Other leaders log their wall clocks, for ages.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import msgspec
 
 from coord_core.access.rights import without_secrets
 from coord_core.machine import Machine, SessionView
 from coord_core.machine.base import failures
-from coord_core.protocol.commands import HTTP_SESSION_SUFFIX, ExpireSession, SetMachineVersion, Tick
+from coord_core.machine.base.versions import VERSION_WALL_CLOCK
+from coord_core.protocol.commands import HTTP_SESSION_SUFFIX, ExpireSession, RecordClock, SetMachineVersion, Tick
 from coord_core.protocol.locks import ListedSession, LockState, SessionRows
 from coord_core.protocol.lost_runs import EndDoubt
 from coord_core.protocol.messages import ATTACHED, KeptAlive, Reply, ServerMessage, Told, keep_alive_interval_ms
@@ -75,7 +76,9 @@ class LeaderState:
         "_started_ms",
         "_tick_under_way",
         "_timeline",
+        "_unix_ms",
         "_unseen",
+        "_wall_clock",
         "_work",
         "doubts",
         "raises_version",
@@ -92,14 +95,20 @@ class LeaderState:
         lease_ms: int,
         timeline: Timeline | None = None,
         connections: Container[int] = (),
+        unix_ms: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`connections`: those of clients that are open, at any moment."""
+        """`connections`: those of clients that are open, at any moment.  `unix_ms`: the wall clock; 0 if there is none."""
         self.term = term
         self._work = work
         self._machine = machine
         self._reads = reads
         self._timeline = timeline
+        self._unix_ms = unix_ms
+        # The machine's, with what this leader has proposed: queries that have waited for a leader are answered before that commits.
+        self._wall_clock = machine.wall_clock
         self._base_ms = machine.time_ms if timeline is None else timeline.time_ms
+        if self._must_record_clock(self._base_ms, unix_ms()):
+            self._base_ms += 1  # so that each timestamp says whether it is from before or after the outage
         self._since_ms = now_ms
         self._leases: Leases[SessionId] = Leases()
         # The deadlines, in cluster time, of detached sessions that no process has open.
@@ -170,7 +179,7 @@ class LeaderState:
     def own_commands(self, now_ms: int, version_known_to_all: int) -> list[Command]:
         """Return the commands that the leader itself adds to the log now."""
         expired, self._expired = self._expired, []
-        commands: list[Command] = [*self._overdue]
+        commands: list[Command] = [*self._clock_commands(now_ms), *self._overdue]
         self._overdue.clear()
         for session in expired:
             view = self._machine.session(session)
@@ -191,6 +200,18 @@ class LeaderState:
             self.raises_version = True
         return commands
 
+    def _clock_commands(self, now_ms: int) -> list[Command]:
+        stamp_ms, unix_ms = self.stamp_ms(now_ms), self._unix_ms()
+        if not self._must_record_clock(stamp_ms, unix_ms):
+            return []
+        self._wall_clock = self._wall_clock.recorded(stamp_ms, unix_ms)
+        return [RecordClock(unix_ms)]
+
+    def _must_record_clock(self, stamp_ms: int, unix_ms: int) -> bool:
+        if not unix_ms or self._timeline is not None or self._machine.version < VERSION_WALL_CLOCK:
+            return False
+        return self._wall_clock.is_wrong(stamp_ms, unix_ms)
+
     def idle_commands(self, now_ms: int) -> list[Command]:
         """Return a Tick if the log must record cluster time.  It need not if nothing depends on it, or if a timeline keeps it."""
         if self._tick_under_way or self._timeline is not None or not self._idle.needs_tick(self.stamp_ms(now_ms)):
@@ -207,6 +228,8 @@ class LeaderState:
         for command in commands:
             if type(command) is Tick:
                 self._tick_under_way = False
+            elif type(command) is RecordClock:
+                self._wall_clock = self._machine.wall_clock
             elif type(command) is SetMachineVersion:
                 self.raises_version = False
             elif type(command) is EndRevocation:
@@ -303,11 +326,11 @@ class LeaderState:
         """Return the answer, unless it waits for the disk.  Then `fetches` has it later."""
         query, before = item.query, len(fetches.replies)
         if type(query) is TopicFetch:
-            fetches.fetch(item.origin, query, self._machine, self.stamp_ms(now_ms))
+            fetches.fetch(item.origin, query, self._machine, self.stamp_ms(now_ms), self._wall_clock)
         elif type(query) is ParkingFetch or type(query) is ParkedScan:
             fetches.fetch_deliveries(item.origin, query, self._machine)
         else:
-            answer = self.with_leases(query, self._machine.query(query, self.stamp_ms(now_ms)), lease_ms)
+            answer = self.with_leases(query, self._machine.query(query, self.stamp_ms(now_ms), self._wall_clock), lease_ms)
             return [(item.origin.connection, Told(item.origin.seq, without_secrets(item.rights, answer)))]
         return [fetches.replies.pop()] if len(fetches.replies) > before else []
 

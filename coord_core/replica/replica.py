@@ -154,10 +154,11 @@ class Replica:
     ) -> None:
         """`warm`: the state of a standby that has taken over.  Then `restored` must be `warm.restored`.
 
-        `timeline`: only for a node that is always the only member.  `unix_ms`: the clock that dates changes of access tokens.
+        `timeline`: only for a node that is always the only member.  `unix_ms`: the wall clock, which only dates things.
         """
         self._config = config
         self._timeline = timeline
+        self._unix_ms = unix_ms
         #: The components that have work to do in the next loop iteration.
         self._work = work = Work()
         stored = restored.snapshot
@@ -984,7 +985,15 @@ class Replica:
     def _become_ready(self, entry: Entry, now_ms: int, lease_ms: int, effects: Effects) -> None:
         if self._leader_state is None and self._has_caught_up():
             self._leader_state = LeaderState(
-                entry.term, self.machine, self._reads, self._work, now_ms, lease_ms, self._timeline, self._connections
+                entry.term,
+                self.machine,
+                self._reads,
+                self._work,
+                now_ms,
+                lease_ms,
+                self._timeline,
+                self._connections,
+                self._unix_ms,
             )
             self._schedule_all_components()
             self._health.access_changed(self.machine.access.revision)

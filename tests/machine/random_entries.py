@@ -25,6 +25,7 @@ from coord_core.protocol.commands import (
     OpenAttachment,
     OpenDetached,
     OpenSession,
+    RecordClock,
     RecordLostWrites,
     SetMachineVersion,
     Tick,
@@ -126,6 +127,8 @@ class Everything:
             return stamp, Tick()
         if self._is_newest and (chance := draw.random()) < 0.008:
             return stamp, self._lose_writes() if chance < 0.003 else self._change_access()
+        if self._is_newest and self._last_index % 400 == 0:
+            return stamp, RecordClock(10**12 + 2 * stamp)
         command = draw.choice(self._sent) if self._sent and draw.random() < 0.05 else self._random_command()
         self._sent.append(command)
         return stamp, command

@@ -12,5 +12,6 @@
 - `snapshot`, `snapshot_restore`, `snapshot_format`: write the state in slices while entries are applied, and restore it.
 - `rolling_hash`: a number that shows whether two state machines have diverged.
 - `lost_writes`: what the cluster knows about acknowledged writes that a majority has lost.
+- `wall_clock`: for how long cluster time has stood still, so that ages include outages.
 - `incremental_table`, `sorted_list`: a hash table and a sorted list that change in small steps.
 """

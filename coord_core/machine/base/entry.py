@@ -13,6 +13,7 @@ from coord_core.machine.base.bounds import ENTRY_WORK_MAX
 from coord_core.machine.base.lost_writes import NOTHING_LOST
 from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.base.versions import VERSION_FIRST, VERSION_SLICED
+from coord_core.machine.base.wall_clock import NO_WALL_CLOCK
 from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.topics import TopicRecord
 from coord_core.protocol.unions import Result
@@ -164,6 +165,7 @@ class CurrentEntry:
         "snapshot",
         "time_ms",
         "version",
+        "wall_clock",
     )
 
     def __init__(self) -> None:
@@ -172,8 +174,9 @@ class CurrentEntry:
         #: Cluster time in milliseconds: the highest timestamp of any entry, so it never falls.
         self.time_ms = 0
         self.set_version(VERSION_FIRST)
-        #: Like index, time and version, this is replicated state, and is stored in the snapshot header.
+        #: Like index, time and version, these are replicated state, and are stored in the snapshot header.
         self.lost_writes = NOTHING_LOST
+        self.wall_clock = NO_WALL_CLOCK
         #: The entry's side effects, besides the response to its own command.  None: none yet.  Add to them through `effects`.
         self.done: EntryEffects | None = None
         #: True if the entry has more work to do after its command: see `Machine._finish_entry`.
@@ -204,6 +207,10 @@ class CurrentEntry:
         if self.done is None or self.version < VERSION_SLICED:
             return ENTRY_WORK_MAX
         return ENTRY_WORK_MAX - self.done.work
+
+    def age_ms(self, since_ms: int) -> int:
+        """Return how long ago the cluster time `since_ms` was, with the outages since then.  For answers, never for a decision."""
+        return self.time_ms - since_ms + self.wall_clock.missed_ms(since_ms)
 
     def reply(self, attachment: Attachment, request: RequestNumber, answer: Result) -> None:
         """Answer an earlier request that has waited.  An ended attachment gets the reason of its end instead."""

@@ -24,6 +24,7 @@ import msgspec
 from coord_core.errors import ReleaseTooOld, StorageCorrupt
 from coord_core.machine.base.lost_writes import LostWrites
 from coord_core.machine.base.rolling_hash import UNKNOWN
+from coord_core.machine.base.wall_clock import WallClock
 from coord_core.types import LogIndex
 
 CHUNK_BYTES_MAX = 256 * 1024
@@ -56,6 +57,8 @@ class Header(_Record, frozen=True, tag=1, omit_defaults=True):
     rolling_hash: int = UNKNOWN
     #: What is known about writes that the database has lost.  Present from state machine version 4 on.
     lost_writes: LostWrites | None = None
+    #: Present from state machine version 7 on.
+    wall_clock: WallClock | None = None
 
 
 class Rows(_Record, frozen=True, tag=2):

@@ -96,6 +96,7 @@ class SnapshotRestore:
         self._entry.set_version(header.version)
         self._entry.index, self._entry.time_ms = header.index, header.time_ms
         self._entry.lost_writes = header.lost_writes or self._entry.lost_writes
+        self._entry.wall_clock = header.wall_clock or self._entry.wall_clock
         self._rolling.restore(header.rolling_hash)
         self._timers.next_id = header.next_timer
 

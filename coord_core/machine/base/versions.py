@@ -50,6 +50,7 @@ What each version added:
         a value can be the witness of a lock, and ends when another client gets that lock (`values`)
         single limits of a topic can change, and an age that nobody has chosen deletes nothing that a group has not read (`topics`)
         a job with a will leaves a record if its session ends while it runs (`lost_runs`)
+        ages in answers include the time without a leader (`wall_clock`)
 """
 
 from coord_core.errors import ReleaseTooOld
@@ -125,6 +126,9 @@ VERSION_CHOSEN_AGE = 7
 
 #: From this version on, the limit that a request names also applies to it if the semaphore has a higher one.
 VERSION_OWN_LIMITS = 7
+
+#: From this version on, leaders log their wall clocks.
+VERSION_WALL_CLOCK = 7
 
 
 def check_known(version: int, what: str) -> None:

@@ -556,7 +556,7 @@ class Elections:
 
     def listed(self, path: str, election: Election) -> ListedLock:
         leader = election.leader
-        attachment, since_ms = leader.attachment, self._entry.time_ms - leader.since_ms
+        attachment, since_ms = leader.attachment, self._entry.age_ms(leader.since_ms)
         holder = LockParty(attachment.session, attachment.number, leader.owner, since_ms, FencingToken(leader.epoch))
         return ListedLock(path, Election.kind, 1, 1, holder, len(election.waiting))
 
@@ -578,7 +578,7 @@ class Elections:
         return msgspec.structs.replace(leader, candidate=LEAVING) if election.is_leaving else leader
 
     def _describe_candidate(self, candidacy: Candidacy) -> Candidate:
-        attachment, since_ms = candidacy.attachment, self._entry.time_ms - candidacy.since_ms
+        attachment, since_ms = candidacy.attachment, self._entry.age_ms(candidacy.since_ms)
         return Candidate(candidacy.id, attachment.session, attachment.number, candidacy.owner, candidacy.epoch, since_ms)
 
 

@@ -433,7 +433,7 @@ class Groups:
         return GroupState(() if group is None else tuple(map(self._describe_member, group.members.values())))
 
     def _describe_member(self, member: MemberState) -> GroupMember:
-        attachment, since_ms = member.attachment, self._entry.time_ms - member.since_ms
+        attachment, since_ms = member.attachment, self._entry.age_ms(member.since_ms)
         return GroupMember(member.id, attachment.session, attachment.number, member.owner, member.metadata, since_ms)
 
 

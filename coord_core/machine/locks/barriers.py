@@ -191,7 +191,7 @@ class Barriers(Claims[Barrier]):
         return BarrierState(barrier.parties, tuple(map(self._describe_waiter, named)), len(queue(barrier)))
 
     def _describe_waiter(self, claim: Claim) -> LockParty:
-        return LockParty(claim.attachment.session, claim.attachment.number, claim.owner, self._entry.time_ms - claim.since_ms)
+        return LockParty(claim.attachment.session, claim.attachment.number, claim.owner, self._entry.age_ms(claim.since_ms))
 
 
 def _check_parties(operation: BarrierWait) -> Failed | None:

@@ -10,6 +10,7 @@ all its answers in memory.
 import msgspec
 
 from coord_core.machine.base.bounds import LAST_HOLDERS_KEPT
+from coord_core.machine.base.entry import CurrentEntry
 from coord_core.machine.locks.claims import Claim
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import LastHolder, LockBroken
@@ -50,11 +51,12 @@ class LastHolders:
         if hold is not None and hold.token == broken.token:
             hold.opened = broken
 
-    def of(self, path: str, now_ms: int) -> LastHolder | None:
+    def of(self, path: str, entry: CurrentEntry) -> LastHolder | None:
         hold = self.newer.get(path) or self.older.get(path)
         if hold is None:
             return None
-        held_ms, ago_ms = hold.until_ms - hold.since_ms, now_ms - hold.until_ms
+        ago_ms = entry.age_ms(hold.until_ms)
+        held_ms = max(hold.until_ms - hold.since_ms, entry.age_ms(hold.since_ms) - ago_ms)
         by, reason = (None, "") if hold.broken is None else (hold.broken.by, hold.broken.reason)
         opened = (None, "") if hold.opened is None else (hold.opened.by, hold.opened.reason)
         return LastHolder(hold.session, hold.owner, hold.token, held_ms, ago_ms, hold.how, by, reason, *opened)

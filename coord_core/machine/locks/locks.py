@@ -483,9 +483,7 @@ class Locks(Claims[Lock]):
         return ListedLock(path, Lock.kind, 1, int(holder is not None), holder, len(queue(lock)), self._describe_closure(lock))
 
     def _query_info(self, query: LockInfo) -> LockState | Failed:
-        state = self._current_state(
-            query.path, query.waiters_max, self._last_holders.of(query.path, self._entry.time_ms), query.skip
-        )
+        state = self._current_state(query.path, query.waiters_max, self._last_holders.of(query.path, self._entry), query.skip)
         if isinstance(state, LockState) and self._entry.awaited_locks.is_awaited(query.path):
             return msgspec.structs.replace(state, has_parked=True)
         return state
@@ -522,7 +520,7 @@ class Locks(Claims[Lock]):
         )
 
     def _describe_holder_or_waiter(self, claim: Claim, order: float | None = None) -> LockParty:
-        since_ms = self._entry.time_ms - claim.since_ms
+        since_ms = self._entry.age_ms(claim.since_ms)
         return LockParty(claim.attachment.session, claim.attachment.number, claim.owner, since_ms, claim.token, order)
 
     def _describe_closure(self, lock: Lock) -> LockClosure | None:

@@ -445,7 +445,7 @@ class Semaphores(Claims[Semaphore]):
         claim = next(iter(semaphore.holders.values()), None)
         holder = None
         if claim is not None:
-            since_ms = self._entry.time_ms - claim.since_ms
+            since_ms = self._entry.age_ms(claim.since_ms)
             holder = LockParty(claim.attachment.session, claim.attachment.number, claim.owner, since_ms, claim.token)
         return ListedLock(path, semaphore.kind, semaphore.limit, semaphore.taken, holder, len(queue(semaphore)))
 
@@ -466,7 +466,7 @@ class Semaphores(Claims[Semaphore]):
         return SemaphoreState(semaphore.limit, semaphore.is_set, semaphore.taken, named, counts[0], waiters, counts[1], has_parked)
 
     def _describe_holder_or_waiter(self, claim: Claim, order: float | None = None) -> SemaphoreParty:
-        attachment, since_ms = claim.attachment, self._entry.time_ms - claim.since_ms
+        attachment, since_ms = claim.attachment, self._entry.age_ms(claim.since_ms)
         terms = claim.token, claim.permits, order, self._sessions.is_dismissed(attachment.session)
         return SemaphoreParty(attachment.session, attachment.number, claim.owner, since_ms, *terms)
 

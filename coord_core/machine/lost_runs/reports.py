@@ -139,7 +139,8 @@ class Reports:
         return LostRunPage(tuple(listed), total, is_full=self._tables.is_full)
 
     def _describe(self, run: Run) -> LostRun:
-        ran_ms, ago_ms = run.ended_ms - run.started_ms, self._entry.time_ms - run.ended_ms
+        ago_ms = self._entry.age_ms(run.ended_ms)
+        ran_ms = max(run.ended_ms - run.started_ms, self._entry.age_ms(run.started_ms) - ago_ms)
         return LostRun(run.token, run.will, run.owner, run.held[0], run.session, run.how, ran_ms, ago_ms, not run.is_due)
 
 

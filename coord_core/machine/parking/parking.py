@@ -556,7 +556,7 @@ class Parking:
     # --- queries -----------------------------------------------------------------------------------------------------------------
 
     def listed(self, path: str, lot: Lot) -> ListedLock:
-        return listed(path, lot, self._entry.time_ms)
+        return listed(path, lot, self._entry)
 
     @property
     def lots(self) -> Mapping[str, Lot]:
@@ -589,9 +589,9 @@ class Parking:
         """Return the answer to a fetch without its deliveries, and the deliveries without their messages."""
         if isinstance(query, ParkedScan):
             lot = self._names.find(query.path, Lot)
-            return lot if isinstance(lot, Failed) else scan(lot, query.start, self._entry.time_ms)
+            return lot if isinstance(lot, Failed) else scan(lot, query.start, self._entry)
         lot = check_fetch(query) or self._names.find(query.path, Lot)
-        return lot if isinstance(lot, Failed) else locate(lot, query, self._entry.time_ms)
+        return lot if isinstance(lot, Failed) else locate(lot, query, self._entry)
 
     def _fetch(self, query: ParkingFetch | ParkedScan) -> ParkingFetched | ParkedPage | Failed:
         found = self.locate(query)
@@ -602,11 +602,11 @@ class Parking:
 
     def _query_info(self, query: ParkingInfo) -> ParkingState | Failed:
         lot = self._names.find(query.path, Lot)
-        return lot if isinstance(lot, Failed) else info(lot, query, self._entry.time_ms, self.awaited_by)
+        return lot if isinstance(lot, Failed) else info(lot, query, self._entry, self.awaited_by)
 
     def _query_list(self, query: ParkedList) -> ParkedListing | Failed:
         lot = self._names.find(query.path, Lot)
-        return lot if isinstance(lot, Failed) else listing(lot, query, self._entry.time_ms)
+        return lot if isinstance(lot, Failed) else listing(lot, query, self._entry)
 
 
 class KeyQueues(WithoutHolders):

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from coord_core.machine.base import failures
 from coord_core.machine.base.bounds import PIECES_PER_LOT_MAX
+from coord_core.machine.base.entry import CurrentEntry
 from coord_core.machine.parking.jobs import Job
 from coord_core.machine.parking.key_queues import KeyQueue, Lot, Piece
 from coord_core.machine.topics.consumer_groups import ConsumerClaim
@@ -53,7 +54,7 @@ class StoredDelivery(NamedTuple):
 # --- answers ---------------------------------------------------------------------------------------------------------------------
 
 
-def locate(lot: Lot | None, query: ParkingFetch, now_ms: int) -> tuple[ParkingFetched, list[StoredDelivery]]:
+def locate(lot: Lot | None, query: ParkingFetch, entry: CurrentEntry) -> tuple[ParkingFetched, list[StoredDelivery]]:
     """Return the answer to a fetch without its deliveries, and the deliveries without their messages."""
     if lot is None:
         return ParkingFetched(TopicNumber(0), (), 0, 0), []
@@ -63,12 +64,12 @@ def locate(lot: Lot | None, query: ParkingFetch, now_ms: int) -> tuple[ParkingFe
         size += piece.size
         if found and size > query.bytes_max:
             break
-        found.append(_locate_delivery(offset, queue, piece, now_ms))
+        found.append(_locate_delivery(offset, queue, piece, entry))
     is_all = begin + len(found) == len(lot.offsets)
     return ParkingFetched(lot.number, (), lot.end if is_all else found[-1].delivery.offset + 1, lot.end), found
 
 
-def scan(lot: Lot | None, start: ScanCursor, now_ms: int) -> tuple[ParkedPage, list[StoredDelivery]]:
+def scan(lot: Lot | None, start: ScanCursor, entry: CurrentEntry) -> tuple[ParkedPage, list[StoredDelivery]]:
     """Return a page without its pieces, and the pieces without their messages.  It has the bounds of a fetch."""
     if lot is None:
         return ParkedPage((), None), []
@@ -83,7 +84,7 @@ def scan(lot: Lot | None, start: ScanCursor, now_ms: int) -> tuple[ParkedPage, l
             is_full = len(found) == DELIVERIES_FETCHED_MAX or size > FETCH_BYTES_MAX
             if found and is_full:
                 return ParkedPage((), ScanCursor(key, _order_of(piece))), found
-            found.append(_locate_delivery(len(found), queue, piece, now_ms))
+            found.append(_locate_delivery(len(found), queue, piece, entry))
     return ParkedPage((), None), found
 
 
@@ -92,52 +93,55 @@ def _order_of(piece: Piece) -> tuple[int, int]:
     return piece.position, piece.number if isinstance(piece, Job) else 0
 
 
-def _locate_delivery(offset: int, queue: KeyQueue, piece: Piece, now_ms: int) -> StoredDelivery:
-    delivery = Delivery(offset, queue.key, piece.id, b"", piece.expired, now_ms - piece.since_ms, piece.position)
+def _locate_delivery(offset: int, queue: KeyQueue, piece: Piece, entry: CurrentEntry) -> StoredDelivery:
+    delivery = Delivery(offset, queue.key, piece.id, b"", piece.expired, entry.age_ms(piece.since_ms), piece.position)
     return StoredDelivery(delivery, piece.segment, piece.offset)
 
 
-def listed(path: str, lot: Lot, now_ms: int) -> ListedLock:
+def listed(path: str, lot: Lot, entry: CurrentEntry) -> ListedLock:
     claim = claim_of(lot)
     consumer = None
     if claim is not None:
         attachment = claim.attachment
-        since_ms, token = now_ms - claim.since_ms, FencingToken(claim.token)
+        since_ms, token = entry.age_ms(claim.since_ms), FencingToken(claim.token)
         consumer = LockParty(attachment.session, attachment.number, claim.owner, since_ms, token)
     return ListedLock(path, Lot.kind, PIECES_PER_LOT_MAX, lot.pieces, consumer, lot.pieces - len(lot.offsets))
 
 
-def info(lot: Lot | None, query: ParkingInfo, now_ms: int, awaited_by: Callable[[KeyQueue], tuple[str, str]]) -> ParkingState:
+def info(
+    lot: Lot | None, query: ParkingInfo, entry: CurrentEntry, awaited_by: Callable[[KeyQueue], tuple[str, str]]
+) -> ParkingState:
     if lot is None:
         return ParkingState(TopicNumber(0), 0, 0, 0, 0, 0, ())
     limit = max(0, min(query.keys_max, PIECES_NAMED_MAX))
     next_key = f"{query.after}\0"  # Appending a NUL character gives the smallest string that is greater than `after`.
     keys = tuple(
-        _describe_key(lot.queues[key], now_ms, *awaited_by(lot.queues[key]))
-        for (key,) in islice(lot.keys.since((next_key,)), limit)
+        _describe_key(lot.queues[key], entry, *awaited_by(lot.queues[key])) for (key,) in islice(lot.keys.since((next_key,)), limit)
     )
     claim = claim_of(lot)
     owner = None if claim is None else claim.owner
     return ParkingState(lot.number, lot.pieces, lot.bytes, len(lot.offsets), lot.end, len(lot.queues), keys, owner, lot.stalled)
 
 
-def _describe_key(queue: KeyQueue, now_ms: int, reason: str, path: str) -> ParkedKey:
-    oldest_ms = now_ms - queue.waiting[0].since_ms if queue.waiting else 0
+def _describe_key(queue: KeyQueue, entry: CurrentEntry, reason: str, path: str) -> ParkedKey:
+    oldest_ms = entry.age_ms(queue.waiting[0].since_ms) if queue.waiting else 0
     return ParkedKey(queue.key, path, len(queue.waiting), len(queue.called), oldest_ms, reason, queue.stalled)
 
 
-def listing(lot: Lot | None, query: ParkedList, now_ms: int) -> ParkedListing:
+def listing(lot: Lot | None, query: ParkedList, entry: CurrentEntry) -> ParkedListing:
     queue = None if lot is None else lot.queues.get(query.key)
     if queue is None:
         return ParkedListing((), 0)
     limit = max(0, min(query.pieces_max, PIECES_NAMED_MAX))
     start = max(0, query.skip)
     pieces = queue.waiting[start : start + limit]
-    return ParkedListing(tuple(_describe_waiting_message(piece, now_ms) for piece in pieces), len(queue.waiting))
+    return ParkedListing(tuple(_describe_waiting_message(piece, entry) for piece in pieces), len(queue.waiting))
 
 
-def _describe_waiting_message(piece: Piece, now_ms: int) -> WaitingPiece:
-    return WaitingPiece(piece.id, now_ms - piece.since_ms, None if piece.timer is None else piece.timer.deadline_ms - now_ms)
+def _describe_waiting_message(piece: Piece, entry: CurrentEntry) -> WaitingPiece:
+    return WaitingPiece(
+        piece.id, entry.age_ms(piece.since_ms), None if piece.timer is None else piece.timer.deadline_ms - entry.time_ms
+    )
 
 
 # --- properties ------------------------------------------------------------------------------------------------------------------

@@ -322,7 +322,7 @@ class Pending(WithoutHolders):
                 task_id=given.task_id,
                 route=given.route,
                 state=_state_of(key, call, now_ms),
-                since_ms=now_ms - call.since_ms,
+                since_ms=self._entry.age_ms(call.since_ms),
                 due_in_ms=call.due_ms - now_ms,
                 size=len(given.message),
                 message=given.message if with_messages else b"",

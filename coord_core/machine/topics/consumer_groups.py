@@ -138,7 +138,7 @@ class ConsumerGroups:
         if former is not None and former.attachment is attachment:
             return Claimed(former.token, None if group is None else group.committed, topic.number)
         if former is not None and former.attachment.alive and not operation.takeover:
-            return ClaimRefused(former.owner, self._entry.time_ms - former.since_ms)
+            return ClaimRefused(former.owner, self._entry.age_ms(former.since_ms))
         if group is None:
             group = topic.groups[operation.group] = ConsumerGroup()
         if former is not None:
