@@ -244,7 +244,8 @@ groups:
           summary: "The workers of {{ $labels.app }} cannot reach their broker, so no task runs: check the broker"
 
       - alert: CoordWorkProblem
-        # Lost or repeated work, a blocked worker, or any error.
+        # Lost or repeated work, a blocked worker, or any error.  For lost_tasks, it fires until the same call has succeeded, or
+        # until `celery coord dismiss`.  coord_celery_lost_tasks has the names of the tasks.
         expr: >-
           max by (namespace, job, kind) (
           coord_work_problems{kind=~"lost_calls|lost_tasks|repeated|blocked_worker", level="warning"}

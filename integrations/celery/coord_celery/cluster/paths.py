@@ -17,6 +17,7 @@
 /celery/apps/<app>/porter                DistributedLock of the worker that sends waiting tasks; the others stand by in its queue
 /celery/apps/<app>/outbox-<digest>       DistributedLock of the worker that sends the pending calls of a project
 /celery/apps/<app>/lost                  the records of the runs that were lost with their worker (`lost/`)
+/celery/dismissed                        DistributedValue, lost tasks without a record (`watching/monitoring/losses.py`)
 /celery/outbox                           the pending calls that dispatchers have to send
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`cluster/revoked.py`)

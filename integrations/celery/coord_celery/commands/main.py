@@ -12,6 +12,7 @@ from celery.exceptions import ImproperlyConfigured
 from coord_celery.app import init_app
 from coord_celery.commands.beat import beat
 from coord_celery.commands.call import with_lock_path
+from coord_celery.commands.dismiss import dismiss
 from coord_celery.commands.events import events
 from coord_celery.commands.pause import pause, resume
 from coord_celery.commands.purge import purge
@@ -66,6 +67,7 @@ def coord() -> None:
     Examples:
       celery -A shop coord why                      why tasks do not run
       celery -A shop coord tasks                    tasks, with their states
+      celery -A shop coord dismiss --all            stop reporting lost tasks
       celery -A shop coord locks ls                 locks, and which task has each
       celery -A shop coord parking ls               tasks that wait for a lock
       celery -A shop coord pause crm 10m            start no task with this limit
@@ -83,6 +85,7 @@ def coord() -> None:
 
 
 coord.add_command(beat)
+coord.add_command(dismiss)
 coord.add_command(events)
 coord.add_command(pause)
 coord.add_command(purge)

@@ -37,7 +37,7 @@ def ask[T](app: Celery, read: Callable[[AsyncClient], Awaitable[T]]) -> T:
     return found
 
 
-def _read_overview(app: Celery, reports: Mapping[str, AppReport] | None = None, *, reads_all: bool = False) -> Overview:
+def read_overview(app: Celery, reports: Mapping[str, AppReport] | None = None, *, reads_all: bool = False) -> Overview:
     topic, beat = app.coord_link.settings.events_topic, BeatSettings.read(app).path
     projects = Projects(schedules=() if beat.startswith("/celery/beat/") else (beat,), topics=(topic,) if topic else ())
     found = ask(app, lambda client: Monitor(reports, reads_all=reads_all).read(client, projects))
@@ -68,7 +68,7 @@ def tasks(
     """
     name = words[0] if words else None
     key = None if call is None else call.key(ctx.obj.app, name)
-    overview = _read_overview(ctx.obj.app, reads_all=True)
+    overview = read_overview(ctx.obj.app, reads_all=True)
     found = [task for task in matching(overview.tasks, " ".join(words)) if state in (None, task.state)]
     if key is not None:
         found = _with_key(found, words[0], key)
@@ -91,7 +91,7 @@ def tasks(
 def workers(ctx: click.Context, as_json: bool) -> None:
     """List the workers whose session with the cluster lives."""
     rows = list[dict[str, object]]()
-    for worker in (worker for each in _read_overview(ctx.obj.app).namespaces for worker in each.snapshot.workers):
+    for worker in (worker for each in read_overview(ctx.obj.app).namespaces for worker in each.snapshot.workers):
         info = {} if worker.info is None else _as_dict(worker.info)
         rows.append({"app": worker.app, "host": worker.owner.host.partition(" ")[0], "pid": worker.owner.pid, **info})
     columns = ("name", "app", "host", "pid", "pool", "concurrency", "queues", "activity")
@@ -122,7 +122,7 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     """
     app, module = ctx.obj.app, ctx.find_root().params.get("app")
     client = app.coord_link.client()
-    overview = _read_overview(app, {name_of_app(app.main): measure_once(app, client)})
+    overview = read_overview(app, {name_of_app(app.main): measure_once(app, client)})
     room_problems, unchecked_room = room.check_room(client)
     problems = sorted([*room_problems, *overview.problems], key=lambda problem: LEVELS.index(problem.level))
     unchecked = [text for text in (overview.unchecked, unchecked_room) if text]

@@ -38,6 +38,10 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     acks_late: bool = False
     #: Whether the task holds a lock or a permit for as long as it runs.
     locks: bool = False
+    #: Whether the cluster keeps a record of the run if its worker dies.
+    has_will: bool = False
+    #: A checksum of the arguments, as the event shows them.
+    fingerprint: int = 0
     #: Whether the broker says that it has delivered the message before.
     redelivered: bool = False
     #: Celery's own `rate_limit` for the task in this worker.

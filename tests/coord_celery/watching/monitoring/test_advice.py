@@ -148,12 +148,12 @@ def with_details(events, **details):
 
 def test_new_calls_are_advised_only_for_lost_tasks_without_acks_late(stage, console):
     stage.publish(with_details(delivery("a", "started", name="shop.late", worker="dead"), acks_late=True))
-    assert console.worst() == ("warning", "1 task was lost with the worker celery@dead, and will run again")
+    assert console.worst() == ("notice", "1 task of the dead worker celery@dead will run again")
     assert "Check what" not in console.get("/").text
-    assert console.states("state=lost") == {"a": "lost"}
+    assert console.states("state=queued") == {"a": "queued"}
 
     stage.publish(delivery("b", "started", name="shop.early", worker="dead"))
-    assert console.worst() == ("warning", "2 tasks were lost with the worker celery@dead, and 1 of them will run again")
+    assert console.worst() == ("warning", "1 task was lost with the worker celery@dead")
     text = console.get("/").text
     assert "shop.late will run again" in text
     assert "Check what shop.early has done, and call it again" in text

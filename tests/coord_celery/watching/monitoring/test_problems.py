@@ -590,15 +590,20 @@ def test_disabled_entry_is_a_notice(stage, console):
     assert console.worst() == ("notice", "1 periodic task is disabled: nightly")
 
 
-@pytest.mark.parametrize(("acks_late", "level"), [(False, "warning"), (True, "notice")])
-def test_restart_of_a_worker_does_not_hide_the_tasks_that_it_has_lost(stage, console, monkeypatch, acks_late, level):
+@pytest.mark.parametrize(
+    ("acks_late", "problem"),
+    [
+        (False, ("warning", "1 task was lost with the worker celery@dead")),
+        (True, ("notice", "1 task of the dead worker celery@dead will run again")),
+    ],
+)
+def test_restart_of_a_worker_does_not_hide_the_tasks_that_it_has_lost(stage, console, monkeypatch, acks_late, problem):
     received, started = delivery("lost", "started", worker="dead")
     stage.publish([received | {"coord": {"acks_late": acks_late}}, started])
     stage.worker("successor", dispatches=False, name="celery@dead")
     monkeypatch.setattr("coord_celery.watching.monitoring.snapshot.Worker", lambda *fields: Worker(*fields[:3], time.time() + 60))
     monkeypatch.setattr("coord_celery.watching.monitoring.states.Liveness.is_alive", lambda _, worker: worker.id != "dead")
-    outlook = ", and will run again" if acks_late else ""
-    assert console.worst() == (level, f"1 task was lost with the worker celery@dead{outlook}")
+    assert console.worst() == problem
 
 
 def test_worker_that_keeps_ending_is_reported(stage, console, monkeypatch):

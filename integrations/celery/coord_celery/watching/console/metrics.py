@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from coord_celery.watching.monitoring.apps import App
+from coord_celery.watching.monitoring.checks.deaths import reported_losses
 from coord_celery.watching.monitoring.limits import LimitState
 from coord_celery.watching.monitoring.monitor import Overview
 from coord_celery.watching.monitoring.namespace import Namespace
@@ -35,6 +36,7 @@ _GAUGES = {
     "limit_taken": ("How much of the limit is taken; with keys, of the fullest one.", "limit"),
     "limit_size": ("How much of the limit can be taken at a time.", "limit"),
     "limit_paused": ("Whether the limit, or one of its keys, is paused or set to 0.", "limit"),
+    "lost_tasks": ("Tasks that were lost with their worker, and are neither repeated nor dismissed.", "task"),
     "last_success_timestamp_seconds": ("When a task of this kind last succeeded.", "task"),
     "last_failure_timestamp_seconds": ("When a task of this kind last failed or expired.", "task"),
     "periodic_last_success_timestamp_seconds": ("When the periodic task last succeeded.", "schedule", "entry"),
@@ -94,7 +96,18 @@ def _samples(namespace: Namespace) -> Iterator[_Sample]:
             yield "last_success_timestamp_seconds", runs.success.at, name
         if runs.failure:
             yield "last_failure_timestamp_seconds", runs.failure.at, name
+    yield from _lost_samples(namespace)
     yield from _periodic_samples(namespace, now)
+
+
+def _lost_samples(namespace: Namespace) -> Iterator[_Sample]:
+    """Tasks whose names were not read count under the name ""."""
+    counts = Counter({name: 0 for name, _ in _kinds(namespace)})
+    counts.update(text_of(task.name) for task in reported_losses(namespace))
+    if unread := namespace.snapshot.losses.unread:
+        counts[""] += unread
+    for name, count in counts.most_common(NAMES_MAX):
+        yield "lost_tasks", count, name
 
 
 def _app_samples(app: App) -> Iterator[_Sample]:

@@ -18,6 +18,7 @@ from starlette.routing import Route
 
 from coord_celery.cluster import paths
 from coord_celery.watching.monitoring.checks.calls import misrouted_call_of
+from coord_celery.watching.monitoring.checks.deaths import reported_losses
 from coord_celery.watching.monitoring.history import TIMELINE_MAX, FullEvent, History, TaskRecord
 from coord_celery.watching.monitoring.limits import LimitState
 from coord_celery.watching.monitoring.monitor import Monitor, Overview, matching
@@ -119,6 +120,7 @@ class TaskPages:
             "tasks": tasks[start : start + _TASK_ROWS],
             "start": start,
             "total": len(tasks),
+            "with_losses": [each.path for each in overview.namespaces if state == State.LOST and reported_losses(each)],
         }
         return Page("celery/tasks", {"it": shared_context(overview) | context}, refresh_s=3)
 
@@ -156,6 +158,7 @@ class TaskPages:
             "steps": sorted(steps, key=attrgetter("since"))[:_TASK_ROWS],
             "steps_total": len(steps),
             "lock": _lock_of(task, namespace),
+            "is_reported_lost": task.state is State.LOST and task in reported_losses(namespace),
         }
         return Page("celery/task", {"it": shared_context(overview) | context}, refresh_s=3)
 
@@ -207,8 +210,7 @@ class TaskPages:
             "former": sorted(former_workers, key=lambda row: -row[1].last)[:_TASK_ROWS],
             "former_total": len(former_workers),
             "counts": Counter((task.namespace, task.worker, task.state) for task in overview.tasks),
-            # A worker's name can be reused, so the key also has `since`.  For a lost task, that is when its worker was last seen.
-            "lost": Counter((task.namespace, task.worker, task.since) for task in overview.by_state.get(State.LOST, ())),
+            "lost": {namespace.path: namespace.count_lost_tasks() for namespace in overview.namespaces},
             "held": Counter((task.namespace, task.worker) for task in held_tasks),
         }
         return Page("celery/workers", {"it": shared_context(overview) | context}, refresh_s=3)

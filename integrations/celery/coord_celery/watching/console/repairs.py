@@ -6,11 +6,13 @@ role, asks for a confirmation and a reason, and writes the audit record.
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 
 from starlette.routing import Route
 
 from coord_celery.beat.due_times import DUPLICATE
 from coord_celery.cluster import paths
+from coord_celery.watching.console.dismissal import propose_dismissal
 from coord_celery.watching.console.pages import APP_NOTE, TaskPages
 from coord_celery.watching.monitoring.checks.waits import gate_text, resume_command
 from coord_celery.watching.monitoring.limits import LimitState
@@ -26,9 +28,9 @@ from coord_core.console.visit import Visit
 from coord_core.text import command_line, parse_duration, plural, show_duration
 
 _DURATIONS = {"10m": "10 minutes", "1h": "An hour", "4h": "4 hours", "1d": "A day", "7d": "A week"}
-_BUTTONS = {"resume": "Resume…", "free": "Free the key…", "run": "Run now…"}
+_BUTTONS = {"resume": "Resume…", "free": "Free the key…", "run": "Run now…", "dismiss": "Dismiss…"}
 #: The field of the address that has a repair's `subject`.
-_SUBJECTS = {"resume": "subject", "free": "task", "run": "entry"}
+_SUBJECTS = {"resume": "subject", "free": "task", "run": "entry", "dismiss": "worker"}
 
 
 def button_for(visit: Visit, repair: Repair) -> Button:
@@ -40,6 +42,7 @@ class Repairs:
     def __init__(self, pages: TaskPages) -> None:
         self._pages = pages
         proposals = {"pause": self._pause, "resume": self._resume, "free": _free_key, "run": self._run_now}
+        proposals["dismiss"] = partial(propose_dismissal, pages)
         self.routes: list[Route] = [operator_route(f"/work/{name}", propose) for name, propose in proposals.items()]
 
     async def _pause(self, visit: Visit) -> Proposal:

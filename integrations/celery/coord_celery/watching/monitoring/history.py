@@ -119,6 +119,8 @@ class SeenWorker(msgspec.Struct, gc=False):
     status: str = ""
     #: When the worker last dropped events.
     gap: float = 0
+    #: Whether another worker has announced that a task was lost with it.
+    has_lost_tasks: bool = False
 
 
 class Delivery(msgspec.Struct, gc=False):
@@ -146,6 +148,9 @@ class Delivery(msgspec.Struct, gc=False):
     flag: bool = False
     acks_late: bool = False
     locks: bool = False
+    has_will: bool = False
+    #: Whether its end is the announcement of its loss.  If its worker was only cut off, the real end follows.
+    is_lost: bool = False
     redelivered: bool = False
     rate_limit: str = ""
     process: int = 0
@@ -159,6 +164,8 @@ class TaskRecord(msgspec.Struct, gc=False):
     id: str
     name: str = ""
     key: str = ""
+    #: `Details.fingerprint` of its latest call.
+    fingerprint: int = 0
     #: The beat entry that has published the task.
     entry: str = ""
     #: For a step of a workflow: the id of the workflow's call.
@@ -258,6 +265,10 @@ class History(TopicIndex):
             record = self._update_task_record(event, offset)
             record.duplicates += min(max(0, event.count), 2**31)
             record.last_duplicate = when
+        elif event.coord.lost and event.type in _END_EVENTS:
+            record = self._update_task_record(event, offset)
+            self._apply_event(record, self._lost_delivery(record, event, when), event, when)
+            self.arrivals.unreceived.pop(record.id, None)
         elif event.type in _END_EVENTS or event.type in (RECEIVED, STARTED):
             record = self._update_task_record(event, offset)
             delivery = self._get_or_add_delivery(record, event, when, published)
@@ -304,21 +315,28 @@ class History(TopicIndex):
     def _get_or_add_delivery(self, record: TaskRecord, event: Event, when: float, published: float) -> Delivery:
         worker = self._update_worker(event, published)
         attempt = event.attempt[:_TEXT_MAX]
-        deliveries = record.deliveries
-        for delivery in reversed(deliveries):
+        for delivery in reversed(record.deliveries):
             if delivery.attempt == attempt and delivery.worker is worker:
                 return delivery
 
-        delivery = Delivery(attempt, event.retries, worker, first=when, last=when, first_offset=record.offsets[-1], last_offset=0)
-        deliveries.append(delivery)
-        if len(deliveries) > _DELIVERIES_MAX:
-            # Keep the first delivery.  Of the others, drop the oldest that has ended, or else the oldest.
-            ended = (index for index in range(1, len(deliveries)) if deliveries[index].end)
-            del deliveries[next(ended, 1)]
-        return delivery
+        return _add_delivery(record, event, worker, when)
+
+    def _lost_delivery(self, record: TaskRecord, event: Event, when: float) -> Delivery:
+        """Return the delivery whose loss the event announces.  Another worker has published it, so it is no sign of life."""
+        name = event.hostname[:_TEXT_MAX]
+        for delivery in reversed(record.deliveries):
+            if delivery.worker.name == name and not _has_own_end(delivery):
+                delivery.worker.has_lost_tasks = True
+                return delivery
+
+        # The worker has died before it could record the task's first event.
+        for worker in self.workers.values():
+            if worker.name == name and worker.last <= when:
+                worker.has_lost_tasks = True
+        return _add_delivery(record, event, SeenWorker(name, id="", pid=0, last=when), when)
 
     def _apply_event(self, record: TaskRecord, delivery: Delivery, event: Event, when: float) -> None:
-        if delivery.end:  # ignore events after the end, such as `task-rejected` after `task-failed`
+        if _has_own_end(delivery):  # ignore events after the end, such as `task-rejected` after `task-failed`
             return
 
         delivery.last = when
@@ -406,6 +424,22 @@ class _SentCalls(TopicIndex):
         self._arrivals.drop_oldest()
 
 
+def _add_delivery(record: TaskRecord, event: Event, worker: SeenWorker, when: float) -> Delivery:
+    attempt = event.attempt[:_TEXT_MAX]
+    delivery = Delivery(attempt, event.retries, worker, first=when, last=when, first_offset=record.offsets[-1], last_offset=0)
+    deliveries = record.deliveries
+    deliveries.append(delivery)
+    if len(deliveries) > _DELIVERIES_MAX:
+        # Keep the first delivery.  Of the others, drop the oldest that has ended, or else the oldest.
+        ended = (index for index in range(1, len(deliveries)) if deliveries[index].end)
+        del deliveries[next(ended, 1)]
+    return delivery
+
+
+def _has_own_end(delivery: Delivery) -> bool:
+    return bool(delivery.end) and not delivery.is_lost
+
+
 def _update_name(record: TaskRecord, event: Event) -> None:
     if not event.name:
         if not record.name:
@@ -434,10 +468,12 @@ def _apply_received(record: TaskRecord, delivery: Delivery, event: Event, when: 
     details = event.coord
     if _describes_call(record, event):
         record.entry = details.entry[:_TEXT_MAX]
+        record.fingerprint = details.fingerprint
     record.workflow = details.workflow[:_TEXT_MAX] if details.workflow != record.id else ""
 
     delivery.acks_late = details.acks_late
     delivery.locks = details.locks
+    delivery.has_will = details.has_will
     delivery.redelivered = details.redelivered
     delivery.rate_limit = details.rate_limit[:_TEXT_MAX]
     delivery.sent = details.sent if 0 < details.sent < SECONDS_MAX else 0
@@ -448,6 +484,7 @@ def _apply_received(record: TaskRecord, delivery: Delivery, event: Event, when: 
 
 def _apply_end(delivery: Delivery, event: Event) -> None:
     delivery.end = sys.intern(event.type)
+    delivery.is_lost = event.coord.lost
     delivery.details = _truncate_details(event.coord)
     delivery.exception = (event.exception or "")[:_TEXT_MAX]
     delivery.flag = bool(event.requeue or event.expired)

@@ -121,6 +121,21 @@ class Namespace:
                     workers.append(worker)
         return sorted(workers, key=lambda worker: -worker.last)
 
+    def count_lost_tasks(self) -> Counter[str]:
+        """Count the lost tasks by the id of the former worker that had them."""
+        counts = Counter[str]()
+        for task in self.tasks:
+            if task.state is State.LOST and (worker := self._former_worker_of(task)):
+                counts[worker.id] += 1
+        return counts
+
+    def _former_worker_of(self, task: TaskInfo) -> SeenWorker | None:
+        record = self.record_of(task.id)
+        candidates = self.former_workers  # a worker can die before it has recorded an event of the task
+        if record is not None:
+            candidates = [delivery.worker for delivery in reversed(record.deliveries)]
+        return next((worker for worker in candidates if worker.name == task.worker), None)
+
     def add_entries(self) -> None:
         self.entries = {schedule.path: entry_states(schedule, self.snapshot) for schedule in self.schedules}
 

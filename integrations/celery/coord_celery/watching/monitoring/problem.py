@@ -100,10 +100,10 @@ class Kind(StrEnum):
 class Repair:
     """An action of the console that may fix a problem."""
 
-    action: Literal["resume", "free", "run"]
-    #: The path of the limit, lock or schedule.
+    action: Literal["resume", "free", "run", "dismiss"]
+    #: The path of the limit, lock or schedule, or that of the namespace's apps.
     path: str
-    #: The id of the task that has the key, or the name of the entry.
+    #: The id of the task that has the key, or the name of the entry or the worker.
     subject: str = ""
 
 

@@ -2,14 +2,15 @@
 
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import chain
 from operator import attrgetter
 
 from coord_celery.watching.monitoring import apps
 from coord_celery.watching.monitoring.changes import Change, with_changes
-from coord_celery.watching.monitoring.checks import backlogs, calls, failures, keys, repeats, waits, workers
+from coord_celery.watching.monitoring.checks import backlogs, calls, deaths, failures, keys, repeats, waits, workers
 from coord_celery.watching.monitoring.namespace import Namespace
-from coord_celery.watching.monitoring.periodic import check_schedule
+from coord_celery.watching.monitoring.periodic import EntryState, check_schedule
 from coord_celery.watching.monitoring.problem import LATE_S, LEVELS, START_A_WORKER, Kind, Problem, ago, first_names
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import PENDING
@@ -33,7 +34,7 @@ _CHECKS = (
     keys.check_debounces,
     workers.check_freezes,
     workers.check_restarts,
-    workers.check_lost_tasks,
+    deaths.check_deaths,
     waits.check_waiting,
     waits.check_requeued_tasks,
     waits.check_refused_tasks,
@@ -77,7 +78,8 @@ def _run_checks(namespace: Namespace) -> Iterator[Problem]:
             yield from apps.check_presence(app, namespace.path)
 
     for schedule in namespace.schedules:
-        yield from check_schedule(schedule, namespace.entries[schedule.path], namespace.snapshot)
+        states = _without_lost_runs(namespace.entries[schedule.path], namespace)
+        yield from check_schedule(schedule, states, namespace.snapshot)
 
     long_tasks = list(workers.check_long_tasks(namespace))
     yield from long_tasks
@@ -88,6 +90,12 @@ def _run_checks(namespace: Namespace) -> Iterator[Problem]:
         yield from check(namespace)
     yield from _check_handlers(namespace)
     yield from _check_coverage(namespace)
+
+
+def _without_lost_runs(states: Sequence[EntryState], namespace: Namespace) -> list[EntryState]:
+    """While the run of an entry is reported as lost, it is not also reported as missed."""
+    lost_ids = {task.id for task in deaths.reported_losses(namespace)}
+    return [replace(state, is_missed=False) if state.run and state.run.task_id in lost_ids else state for state in states]
 
 
 def _check_missing_workers(namespace: Namespace) -> Iterator[Problem]:

@@ -21,6 +21,7 @@ from coord_celery.config.project import Project
 from coord_celery.pending import unticketed
 from coord_celery.pending.stored import Route
 from coord_celery.reservations.reservation import QueuedTask
+from coord_celery.watching.monitoring.losses import Losses, read_losses
 from coord_celery.watching.reports import configuration, outcomes
 from coord_celery.watching.reports.outcomes import Runs, Shard, kind_key
 from coord_celery.watching.reports.queues import AppReport, report_path
@@ -237,6 +238,7 @@ class Snapshot:
     lots: list[ParkingStatus] = field(default_factory=list)
     #: The records of revoked tasks, by `revoked.record_path`.
     revocations: dict[str, Versioned] = field(default_factory=dict)
+    losses: Losses = field(default_factory=Losses)
     #: Whether to ignore `READ_MAX` and `PARKED_MAX`, for a command that lists all tasks once.
     reads_all: bool = False
     #: Whether a listing was truncated at `READ_MAX`.
@@ -301,6 +303,8 @@ async def take_snapshot(client: AsyncClient, namespace: str, *, is_readable: boo
     for path in _paths_of_kind(app_resources, "parking"):
         await _read_waiting_tasks(client, path, snapshot)
     await _read_locks_and_limits(client, snapshot)
+    if is_readable:
+        snapshot.losses = await read_losses(client, namespace)
 
     # Read the outcomes after the workers: a worker stores its last ones before it leaves.
     await _read_workers(client, _paths_of_kind(app_resources, "group"), snapshot)

@@ -4,10 +4,11 @@
     a worker whose session lives has started it             running, unless it was parked or has yet to get its lock
     the cluster has parked it                               waiting
     its pending call is not sent yet                        queued, waiting
+    the cluster reports its run as lost                     lost; queued if the broker delivers it again
     its latest delivery has ended it                        succeeded, failed, skipped, revoked, ignored
     ... has retried it, or sent it back to the broker       retrying, waiting, queued
     ... is in a worker whose session lives                  queued
-    ... was started by a worker whose session has ended     lost
+    ... was started by a worker whose session has ended     the same, but unknown if the cluster would have a record
     its key is reserved, or its pending call is sent        queued
 
 The cluster is read before the events.  So its state does not count for a task that has ended since.
@@ -19,7 +20,8 @@ from collections.abc import Iterator, Mapping
 
 from coord_celery.cluster.paths import resource_at
 from coord_celery.events.details import IGNORED, PARKED
-from coord_celery.watching.monitoring.history import Delivery, SeenWorker, TaskRecord
+from coord_celery.watching.monitoring.history import Delivery, SeenWorker, TaskRecord, indexed_key
+from coord_celery.watching.monitoring.losses import Loss
 from coord_celery.watching.monitoring.snapshot import Gate, Holding, Parked, Reserved, Snapshot
 from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
 
@@ -32,8 +34,8 @@ ADMISSION_S = 5.0
 #: Ended tasks and dead workers count for the problem reports for this many seconds.  A task that is known to be queued only from
 #: its events is assumed to be at the broker for at most the same time.
 RECENT_S = 24 * 3600.0
-#: The detail of a lost task with `acks_late`.
-REDELIVERED = "the broker delivers it again"
+#: The detail of a task with `acks_late` that has not started again yet.
+REDELIVERED = "its worker died while it ran, and the broker delivers it again"
 
 #: Matches the exception in a stored event of a release before 0.4 whose worker has sent the task back to the broker.
 _REQUEUED_EXCEPTION = re.compile(r"(?:SingletonConflict|CoordUnavailable)\(.*, '([^']*)'\)", re.DOTALL)
@@ -65,7 +67,7 @@ def tasks_of(snapshot: Snapshot, records: Mapping[str, TaskRecord], parked: Mapp
         if snapshot.gates[path].unnamed:
             snapshot.long_queues[records[task_id].name] = path
 
-    in_cluster = snapshot.holdings.keys() | parked.keys() | snapshot.reserved.keys()
+    in_cluster = snapshot.holdings.keys() | parked.keys() | snapshot.reserved.keys() | snapshot.losses.records.keys()
     liveness = Liveness(snapshot)
     for record in records.values():
         if record.ended is not None and record.id not in in_cluster:
@@ -99,6 +101,7 @@ def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord,
 
     holding = snapshot.holdings.get(task.id)
     reserved = snapshot.reserved.get(task.id)
+    loss = snapshot.losses.records.get(task.id)
     for source in (holding, parked, reserved):
         if source is not None:
             _fill_name_and_key(task, source.path)
@@ -110,6 +113,8 @@ def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord,
         _set_from_parking(task, parked, snapshot)
     elif reserved is not None and _reservation_decides(task, reserved, latest, snapshot):
         _set_from_reservation(task, reserved, snapshot)
+    elif loss is not None and _loss_decides(loss, latest, liveness):
+        _set_from_loss(task, loss)
     elif ended_at:
         record.ended = task
     elif reserved is None and _is_long_undelivered(task, snapshot):
@@ -151,6 +156,15 @@ def _reservation_decides(task: TaskInfo, reserved: Reserved, latest: Delivery | 
     return _is_final(latest) and task.since < reserved.queued.since
 
 
+def _loss_decides(loss: Loss, latest: Delivery | None, liveness: Liveness) -> bool:
+    """Whether the events show neither that the run has ended after all, nor that a worker has the task now."""
+    if latest is None or latest.is_lost or _is_dropped(latest):
+        return True
+    if latest.end:
+        return latest.last < loss.summary.started
+    return not liveness.is_alive(latest.worker)
+
+
 def _is_long_undelivered(task: TaskInfo, snapshot: Snapshot) -> bool:
     """Whether the task's message should have been at the broker for more than `RECENT_S`."""
     if task.state not in PENDING:
@@ -165,6 +179,19 @@ def _set_from_holding(task: TaskInfo, holding: Holding, snapshot: Snapshot) -> N
     _set_state(task, State.RUNNING, holding.since, path=path)
     task.worker = task.worker or _name_of_worker(snapshot, holding)
     task.is_in_worker = True
+
+
+def _set_from_loss(task: TaskInfo, loss: Loss) -> None:
+    summary = loss.summary
+    if summary.is_redelivered:
+        _set_state(task, State.QUEUED, loss.at, REDELIVERED)
+    else:
+        _set_state(task, State.LOST, loss.at, "it does not run again")
+    task.name = task.name or summary.task
+    task.key = task.key or indexed_key(summary.key)
+    task.worker = summary.worker
+    task.retries = summary.retries
+    task.exception = ""
 
 
 def _set_from_parking(task: TaskInfo, parked: Parked, snapshot: Snapshot) -> None:
@@ -352,7 +379,7 @@ def _set_ended_state(task: TaskInfo, delivery: Delivery) -> None:
 
     task.other = details.other
     task.exception = delivery.exception
-    if _has_run(delivery):
+    if _has_run(delivery) and not delivery.is_lost:
         task.runtime = delivery.runtime
         if task.runtime is None:
             task.runtime = max(0.0, delivery.last - delivery.started)
@@ -424,7 +451,9 @@ def _set_orphaned_state(task: TaskInfo, latest: Delivery) -> None:
     elif not worker.id and worker.status == "worker-offline":
         _set_state(task, State.UNKNOWN, latest.last, "its worker has shut down, and its release does not record Ignore")
     elif latest.acks_late:
-        _set_state(task, State.LOST, worker.last, REDELIVERED)
+        _set_state(task, State.QUEUED, worker.last, REDELIVERED)
+    elif latest.has_will:
+        _set_state(task, State.UNKNOWN, worker.last, "its worker is gone or cut off")
     else:
         _set_state(task, State.LOST, worker.last, "its end was not recorded")
 

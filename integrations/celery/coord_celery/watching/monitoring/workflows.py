@@ -15,6 +15,7 @@ import msgspec
 
 from coord_celery.cluster.paths import WORKFLOW_TASK
 from coord_celery.watching.monitoring.snapshot import Snapshot
+from coord_celery.watching.monitoring.states import REDELIVERED
 from coord_celery.watching.monitoring.task_info import State, TaskInfo
 from coord_core import AsyncClient, errors
 
@@ -47,7 +48,7 @@ def is_open(task: TaskInfo) -> bool:
 def as_whole_workflow(call: TaskInfo, steps: Sequence[TaskInfo], holders: Mapping[str, str], snapshot: Snapshot) -> TaskInfo:
     """Return a workflow's call with the state of the whole workflow.
 
-    `call`: one that `is_open`, or that has returned before its steps ran.
+    `call`: one that `is_open`, or that has returned before its steps ran.  A step that cannot run again is marked as lost.
     """
 
     def with_state(state: State, since: float, detail: str, **fields: object) -> TaskInfo:
@@ -72,6 +73,8 @@ def as_whole_workflow(call: TaskInfo, steps: Sequence[TaskInfo], holders: Mappin
         return call
 
     for step in steps:
+        if step.detail == REDELIVERED:
+            step.state, step.detail = State.LOST, "its workflow's lock is gone, so it does not run again"
         if step.state is State.LOST:
             return with_state(State.LOST, step.since, f"its step {step.name} was running", other=step.id, worker=step.worker)
     return with_state(State.FAILED, last_change, "its lock is gone, and its last step has not run")

@@ -1,4 +1,4 @@
-"""Tasks that a worker keeps for long, and workers that have died."""
+"""Tasks that a worker keeps for long, and workers that freeze or restart."""
 
 import time
 from collections import Counter
@@ -6,12 +6,10 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
-from coord_celery.cluster.paths import WORKFLOW_TASK
 from coord_celery.watching.monitoring.checks.keys import free_key_of, terminate_command
 from coord_celery.watching.monitoring.history import TaskRecord
 from coord_celery.watching.monitoring.namespace import Namespace
-from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, sentences
-from coord_celery.watching.monitoring.states import RECENT_S, REDELIVERED
+from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, ago, first_names, sentences
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
 from coord_celery.watching.reports.outcomes import Runs
@@ -241,116 +239,3 @@ def check_restarts(namespace: Namespace) -> Iterator[Problem]:
         statement = f"The worker {name} restarts again and again: it has {how} {len(workers)} times in {ago(workers[-1].last)}"
         to_do = "Look at the end of its log, at its use of memory, and at the health check of whatever starts it"
         yield Problem("warning", Kind.RESTARTS, statement, to_do, namespace.path, about="workers")
-
-
-def check_lost_tasks(namespace: Namespace) -> Iterator[Problem]:
-    """Warn for up to `RECENT_S` about workers that have died, and the tasks that they were running.  Needs events.
-
-    A worker that is cut off from the cluster seems dead until it is back.  A task that has ended just before its worker was killed
-    can seem lost, because its last event was not recorded.
-    """
-    since = time.time() - RECENT_S
-    lost_by_worker = dict[str, list[TaskInfo]]()
-    lost_workflows = set[str]()
-    for task in namespace.tasks:
-        if task.name == WORKFLOW_TASK and task.other:
-            if task.state is State.LOST:
-                lost_workflows.add(task.id)
-            continue  # the step that has ended it is reported
-        if task.state is State.LOST and task.since > since:
-            lost_by_worker.setdefault(task.worker, []).append(task)
-
-    for name, tasks in lost_by_worker.items():
-        yield from _check_tasks_lost_with(name, tasks, lost_workflows, namespace)
-    yield from _check_gone_workers(namespace, except_names=lost_by_worker.keys())
-
-
-def _check_tasks_lost_with(
-    worker_name: str, tasks: Sequence[TaskInfo], lost_workflows: Collection[str], namespace: Namespace
-) -> Iterator[Problem]:
-    """Report the tasks until `REPORTED_S` after a worker with the same name is back.
-
-    In that time, they are only a notice if all have `acks_late`, because the broker delivers them again.
-
-    `lost_workflows`: the ids of the workflows whose lock is gone.  Their steps do not run again, even with `acks_late`.
-    """
-    returning = list[TaskInfo]()
-    others = list[TaskInfo]()
-    for task in tasks:
-        if task.detail == REDELIVERED and task.workflow not in lost_workflows:
-            returning.append(task)
-        else:
-            others.append(task)
-
-    lost_at = max(task.since for task in tasks)
-    back_at = _restart_time(worker_name, namespace, after=lost_at)
-    level: Level = "warning"
-    if back_at is not None:
-        if back_at <= time.time() - REPORTED_S:
-            return
-        if not others:
-            level = "notice"
-
-    statement = f"{plural(len(tasks), 'task was', 'tasks were')} lost with the worker {worker_name}"
-    if not others:
-        statement += ", and will run again"
-    elif returning:
-        statement += f", and {len(returning):,} of them will run again"
-
-    details = f"It was running {_names_of(tasks)}, {ago(lost_at)} ago"
-    to_do = sentences(details, _advice_for_lost_tasks(returning, others))
-    problem = Problem(level, Kind.LOST_TASKS, statement, to_do, namespace.path, about="state", subject=State.LOST)
-    yield replace(problem, advice_group=(_names_of(returning), _names_of(others)), details=details)
-
-
-def _advice_for_lost_tasks(returning: Sequence[TaskInfo], others: Sequence[TaskInfo]) -> str:
-    advice = []
-    exception = "unless the worker is only frozen or cut off"
-    if len(others) == 1:
-        advice.append(f"Check what {_names_of(others)} has done, and call it again, {exception}")
-    elif others:
-        advice.append(f"Check what the runs of {_names_of(others)} have done, and call them again, {exception}")
-
-    if returning:
-        advice.append(f"Because of `acks_late`, {_names_of(returning)} will run again without a new call")
-    advice.append(
-        "The broker redelivers unacknowledged messages, including prefetched ones: Redis when the worker's lease has expired, "
-        "but plain tasks only after its `visibility_timeout`, unless `coord_redeliver_after` is set"
-    )
-    return sentences(*advice)
-
-
-def _names_of(tasks: Sequence[TaskInfo]) -> str:
-    return first_names(sorted({task.name for task in tasks}))
-
-
-def _restart_time(worker_name: str, namespace: Namespace, *, after: float) -> float | None:
-    for worker in namespace.snapshot.workers:
-        if worker.info is None or worker.info.name != worker_name:
-            continue
-        if worker.since and worker.since > after:
-            return worker.since
-    return None
-
-
-def _check_gone_workers(namespace: Namespace, *, except_names: Collection[str]) -> Iterator[Problem]:
-    """Warn about a worker that has ended without a shutdown.
-
-    The warning ends when the worker is back, or when another worker has started and `REPORTED_S` have passed since the death.
-    There is none with `--without-heartbeat`, because the events then do not tell a shutdown from a death.
-    """
-    latest_start = max((worker.since or 0 for worker in namespace.snapshot.workers), default=0)
-    replaced_before = min(time.time() - REPORTED_S, latest_start)
-    skipped_names = {worker.name for worker in _workers_of(namespace)}
-    skipped_names.update(except_names)
-
-    for former in namespace.former_workers:
-        if former.name in skipped_names:
-            continue
-        skipped_names.add(former.name)  # only the latest worker with each name counts
-
-        has_died = bool(former.id) and former.status == "worker-online"
-        if has_died and former.last > replaced_before:
-            statement = f"The worker {former.name} is gone without a shutdown"
-            to_do = f"Its last event was {ago(former.last)} ago. Look at its log, and start it again"
-            yield Problem("warning", Kind.WORKER_GONE, statement, to_do, namespace.path, about="workers")
