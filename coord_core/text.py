@@ -9,6 +9,7 @@ import math
 import pwd
 import re
 import shlex
+import unicodedata
 from collections.abc import Mapping
 from contextlib import suppress
 from gettext import NullTranslations
@@ -18,6 +19,17 @@ from humanize import precisedelta
 #: Control characters, line separators, bidirectional marks, and lone surrogates, which cannot be encoded.  Other invisible
 #: characters stay, because emoji and some languages need them.
 _UNSAFE_CHARACTERS = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+#: Characters that Python calls printable, but that show as nothing or as a space; and the mark that pages put at a line's end.
+_BLANK_CHARACTERS = re.compile(
+    "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u21b5\u2800\u3164\ufe00-\ufe0f\uffa0\ufffc\U0001d159\U000e0100-\U000e01ef]"
+)
+#: What `escaped_bytes` may have to escape: characters other than printable ASCII, and spaces at the start or the end of a line.
+_DOUBTFUL_CHARACTERS = re.compile(r"[^\x00-\x7f]+|[\x00-\x1f\x7f]|\A | (?=\n|\Z)")
+_BINARY_CONTROLS = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+_HEX_ESCAPES = [f"\\x{byte:02x}" for byte in range(256)]
+_SHORT_ESCAPES = {"\t": r"\t", "\n": r"\n", "\r": r"\r"}
+#: Stands for a backslash of the data while escapes are added.  Decoding never returns this surrogate.
+_BACKSLASH = "\ud800"
 
 _NUMBER = r"\d+(?:\.\d+)?"
 _DURATION_PART = re.compile(rf"({_NUMBER})\s*(ms|s|m|h|d)\s*")
@@ -36,10 +48,53 @@ def escaped(text: str) -> str:
     return _UNSAFE_CHARACTERS.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
-def escaped_bytes(data: bytes) -> str:
-    r"""Return bytes as one line from which they can be read back: UTF-8 as text, other bytes as `\xff`, a backslash as `\\`."""
-    text = data.decode(errors="surrogateescape").replace("\\", "\\\\")
-    return _UNSAFE_CHARACTERS.sub(lambda found: repr(found[0].encode(errors="surrogateescape"))[2:-1], text)
+def escaped_bytes(data: bytes, *, is_multiline: bool = False) -> str:
+    r"""Return bytes as text from which they can be read back: visible UTF-8 as it is, and each other byte as an escape, `\xff`.
+
+    Backslashes are doubled only before what looks like an escape.  The result is one line, with `\n`, `\r` and `\t`.  With
+    `is_multiline`, text keeps its inner line breaks and `\xff` is the only form of escape, so JSON stays as it is.
+    """
+    keeps_lines = is_multiline and not is_binary(data)
+
+    def escape(found: re.Match[str]) -> str:
+        if not is_multiline and found[0] in _SHORT_ESCAPES:
+            return _SHORT_ESCAPES[found[0]]
+        if keeps_lines and found[0] == "\n" and found.end() < len(found.string):
+            return "\n"
+        return _escape_invisible(found[0], before=found.string[max(0, found.start() - 1) : found.start()])
+
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        text = data.decode("ascii", "surrogateescape")  # what happens to be UTF-8 in binary data is no text
+    text = _DOUBTFUL_CHARACTERS.sub(escape, text.replace("\\", _BACKSLASH))
+    lookalike = r"\\|x[0-9a-f]{2}" if is_multiline else r"\\|x[0-9a-f]{2}|[nrt]"
+    text = re.sub(f"({_BACKSLASH}+)({lookalike})?", lambda found: found[1] + found[0] if found[2] else found[0], text)
+    return text.replace(_BACKSLASH, "\\")
+
+
+def is_binary(data: bytes) -> bool:
+    """Return whether bytes are not UTF-8, or have control characters other than tabs and line breaks."""
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return True
+    return _BINARY_CONTROLS.search(data) is not None
+
+
+def _escape_invisible(characters: str, before: str) -> str:
+    """Escape the characters that cannot be seen; all of them, if they are not in NFC, because that would look the same."""
+    is_normal = unicodedata.is_normalized("NFC", before + characters)
+
+    def shown(character: str) -> str:
+        if character == _BACKSLASH:
+            return character
+        is_visible = character.isprintable() and character != " " and not _BLANK_CHARACTERS.match(character)
+        if is_visible and is_normal:
+            return character
+        return "".join([_HEX_ESCAPES[byte] for byte in character.encode(errors="surrogateescape")])
+
+    return "".join(map(shown, characters))
 
 
 def escaped_command(command: str) -> str:

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from coord_core.client.arguments import path_prefix
+from coord_core.protocol.topics import TopicList, TopicListing
 from coord_core.protocol.values import ValueConflict, ValueSet, ValueWritten
 
 # The console's HTTP API sends commands for the detached sessions of its callers, and cancels a call when its caller disconnects.
@@ -120,3 +122,10 @@ def own_topic[T: AsyncDistributedTopic | DistributedTopic](topic: T) -> T:
 async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> TopicFetched:
     """Fetch one batch of a topic's records, with its first and next offset."""
     return await topic._fetch(start, records_max)
+
+
+async def list_topics(client: AsyncClient, prefix: str, after: str, limit: int) -> tuple[list[TopicListed], bool]:
+    """Return one page of topics, after the path `after`, and whether there are more.  The console links to the next page."""
+    namespace = client.namespace
+    listing: TopicListing = await client._core.driver().ask(TopicList(namespace + path_prefix(prefix), namespace + after, limit))
+    return [TopicListed._of(each, namespace) for each in listing.topics], listing.more

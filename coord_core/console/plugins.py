@@ -124,7 +124,7 @@ class Plugin:
         return None
 
     def preview(self, payload: bytes) -> bytes:
-        """Return what the page of a topic shows of a message.  The plugin leaves secrets out of its own messages."""
+        """Return what pages show of a message unless the visitor asks for all.  The plugin leaves out the arguments of tasks."""
         return payload
 
     async def menu(self, visit: Visit) -> Sequence[MenuItem]:

@@ -17,6 +17,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup, escape
 
 from coord_core.access import Role
+from coord_core.console.payloads import hex_dump, shown_bytes
 from coord_core.health.explain import process_text
 from coord_core.protocol.base import Owner
 from coord_core.text import command_line, escaped, escaped_command, plural, show_duration
@@ -163,4 +164,6 @@ _environment.filters.update(
     sentence=sentence,
     paragraphs=paragraphs,
     escaped_command=escaped_command,
+    bytes=shown_bytes,
+    hex_dump=hex_dump,
 )

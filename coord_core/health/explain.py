@@ -59,8 +59,8 @@ def owner_in_sentence(owner: Owner, *facts: str) -> str:
     return f"{owner.label} ({', '.join([process, *facts])})"
 
 
-def shown_metadata(metadata: bytes) -> str:
-    """Return the metadata of a group's member as text.
+def shown_metadata(metadata: bytes) -> bytes:
+    """Return what people may see of the metadata of a group's member.
 
     For a process on a message bus, return its addresses instead, because the metadata has its secret.
     """
@@ -68,8 +68,8 @@ def shown_metadata(metadata: bytes) -> str:
 
     station = station_of(metadata)
     if station is None:
-        return metadata.decode(errors="backslashreplace")
-    return f"{station.endpoint} takes {', '.join(station.consumers) or 'nothing'}"
+        return metadata
+    return f"{station.endpoint} takes {', '.join(station.consumers) or 'nothing'}".encode()
 
 
 def kind_of(state: AnyLockState) -> str:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import time
+from urllib.parse import urlencode
 
 import pytest
 from coord_celery.beat.rules import next_due_ms
@@ -11,6 +12,7 @@ from coord_celery.cluster.paths import app_path, lock_path
 
 import coord_core
 from coord_core import OutgoingMessage
+from tests.console.crawling import PageParser
 from tests.support.servers import Nodes
 
 
@@ -95,3 +97,12 @@ async def test_first_page_lists_waiting_airflow_tasks(nodes: Nodes, open_console
         assert f"{label} /warehouse" in (await browser.get("/work")).text
     await waiting
     await task.close()
+
+
+async def test_find_keeps_the_other_choices_of_the_list_of_tasks(nodes: Nodes, open_console):
+    await nodes.cluster("n1")
+    for last in ("1h", "5m"):  # the list of periods has only the first
+        chosen = {"state": "failed", "name": "shop.mail", "sort": "-age", "last": last, "find": "old"}
+        page = await open_console().get(f"/work/tasks?{urlencode(chosen)}")
+        [form] = [form for form in PageParser("", page.html).forms if form.action == "/work/tasks"]
+        assert {name: value for name, value in form.fields.items() if value} == chosen

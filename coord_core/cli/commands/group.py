@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from operator import itemgetter
@@ -23,6 +25,7 @@ from coord_core.cli.supervisor.guard import CommandGuard
 from coord_core.cli.supervisor.lease_times import OutageNotes, check_kill_after, kill_after_option
 from coord_core.cli.supervisor.leased_command import CommandLease, RejoiningLease, Signals, command_and_guard, run_under_lease
 from coord_core.health.explain import owner_in_sentence, owner_text, shown_metadata
+from coord_core.text import escaped_bytes
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
@@ -150,7 +153,9 @@ def ls(settings: Settings, name: str | None) -> None:
         _list_groups(settings)
         return
     rows = [_member_row(member) for member in asyncio.run(_fetch_members(settings, name))]
-    columns = {column: itemgetter(column) for column in _COLUMNS}
+    columns: dict[str, Callable[[Any], object]] = {column: itemgetter(column) for column in _COLUMNS}
+    if settings.output == "table":
+        columns["metadata"] = _metadata_for_people
     write_rows(settings, "members", rows, {**columns, "since": lambda row: timedelta(milliseconds=row["since_ms"])}, group=name)
 
 
@@ -282,8 +287,19 @@ def _member_row(member: GroupMember) -> dict[str, Any]:
         "host": owner.host,
         "pid": owner.pid,
         "label": owner.label,
-        "metadata": shown_metadata(member.metadata),
+        **_metadata_fields(shown_metadata(member.metadata)),
         "session": member.session,
         "since": duration_for_scripts(member.since_ms / 1000),
         "since_ms": member.since_ms,
     }
+
+
+def _metadata_fields(metadata: bytes) -> dict[str, str]:
+    try:
+        return {"metadata": metadata.decode()}
+    except UnicodeDecodeError:
+        return {"metadata": metadata.decode(errors="backslashreplace"), "metadata_base64": b64encode(metadata).decode()}
+
+
+def _metadata_for_people(row: Mapping[str, Any]) -> str:
+    return escaped_bytes(b64decode(row["metadata_base64"]) if "metadata_base64" in row else row["metadata"].encode())

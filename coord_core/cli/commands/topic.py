@@ -180,7 +180,8 @@ def describe(settings: Settings, name: str) -> None:
         return
     write_plain(document.items())
     for group in _group_rows(info):
-        write_plain([(f"group {group['name']}", *(f"{name} {group[name]}" for name in ("committed", "lag", "missed")))])
+        facts = (f"{name} {group[name]}" for name in ("committed", "lag", "missed", "next"))
+        write_plain([(f"group {group['name']}", *facts)])
 
 
 @topic.command(epilog="Example:  coord topic lag /orders")
@@ -190,10 +191,12 @@ def describe(settings: Settings, name: str) -> None:
 def lag(settings: Settings, name: str) -> None:
     """Show how far each consumer group of the topic NAME has read.
 
-    LAG is the number of messages that the group has not processed yet.  MISSED is the number of messages that were deleted, because
-    of the limits of the topic, before the group had processed them.
+    LAG is the number of stored messages that the group has not processed yet, and NEXT is the first of them.  MISSED is the number
+    of messages that were deleted, because of the limits of the topic, before the group had processed them.
     """
-    columns = ("name", "committed", "lag", "consumer", "missed")
+    columns = ["name", "committed", "lag", "consumer", "missed"]
+    if settings.output == "table":  # scripts rely on the columns of `plain`
+        columns.append("next")
     write_rows(
         settings, "groups", _group_rows(_fetch_topic_status(settings, name)), {column: itemgetter(column) for column in columns}
     )
@@ -318,7 +321,8 @@ def read(settings: Settings, name: str, from_: From, limit: int | None, follow: 
     """Print the messages of the topic NAME.
 
     Each line has the offset, the time, the key and the message.  With `-o plain`, it has only the message, unchanged.
-    Bytes that are not UTF-8 are escaped in a line, and are in `key_base64`, `headers_base64` and `payload_base64` in JSON.
+    A line has escapes for the bytes that are not visible text.  In JSON, bytes that are not UTF-8 are in `key_base64`,
+    `headers_base64` and `payload_base64`.
     """
     if group is not None and not follow:
         raise click.UsageError("--group needs --follow")
@@ -394,20 +398,13 @@ def _print_messages(settings: Settings, messages: list[TopicMessage]) -> None:
             sys.stdout.buffer.flush()
         else:
             at = message.published_at.astimezone().isoformat(timespec="seconds")
-            write_plain([(message.offset, at, _key_as_text(message.key), _payload_as_text(message.payload))])
+            write_plain([(message.offset, at, _key_as_text(message.key), escaped_bytes(message.payload))])
 
 
 def _key_as_text(key: bytes | None) -> str:
     if key is None:
         return "-"
     return r"\x2d" if key == b"-" else escaped_bytes(key)
-
-
-def _payload_as_text(payload: bytes) -> str:
-    try:
-        return payload.decode()
-    except UnicodeDecodeError:
-        return escaped_bytes(payload)
 
 
 def _message_as_json(message: TopicMessage) -> dict[str, Any]:
@@ -457,6 +454,7 @@ def _group_rows(info: TopicStatus) -> list[dict[str, Any]]:
             "lag": group.lag,
             "consumer": None if group.owner is None else f"{group.owner.label or 'pid'} {group.owner.pid} on {group.owner.host}",
             "missed": group.missed,
+            "next": info.end - group.lag if group.lag else None,
         }
         for group in info.groups
     ]

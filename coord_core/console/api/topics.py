@@ -80,7 +80,7 @@ class Messages(msgspec.Struct, frozen=True):
 
 class Position(msgspec.Struct, frozen=True):
     offset: Annotated[int | None, Meta(description="Of the next message for the group.  null: it has read nothing.")]
-    lag: Annotated[int, Meta(ge=0, description="Messages that it has not processed.")]
+    lag: Annotated[int, Meta(ge=0, description="Stored messages that it has not processed.")]
     missed: Annotated[int, Meta(ge=0, description="Messages that were deleted before it had processed them.")]
 
 
@@ -154,7 +154,8 @@ async def position(call: Call[GroupOptions]) -> Position:
     group = next((group for group in status.groups if group.name == call.options.group), None)
     if group is None:
         return Position(None, status.end - status.earliest, 0)
-    return Position(group.committed, group.lag, group.missed)
+    offset = None if group.committed is None else max(group.committed, status.earliest)
+    return Position(offset, group.lag, group.missed)
 
 
 async def commit(call: Call[CommitOptions]) -> Committed:

@@ -1,4 +1,7 @@
-"""The pages about elections with their candidates, and groups with their members."""
+"""The pages about elections with their candidates, and groups with their members.
+
+The cluster allows 1,000 candidates or members, so a page has all of them.
+"""
 
 from typing import Any
 
@@ -10,18 +13,15 @@ from coord_core.console.visit import Page, Visit, page
 from coord_core.health.explain import shown_metadata
 from coord_core.protocol.locks import BY_NAME, ListCursor
 
-#: Maximum number of candidates, or members, on a page.
-LISTED_MAX = 500
-
 
 async def list_kind(visit: Visit, kind: str) -> dict[str, Any]:
     """Return the template variables for the requested page of a list."""
-    prefix, after = visit.given("prefix"), visit.given("after")
+    prefix, after = visit.given("prefix").strip(), visit.given("after")
     namespace = visit.client.namespace
 
     def ask(client: AsyncClient) -> Any:
         cursor = ListCursor(BY_NAME, namespace + after) if after else None
-        return client.list_locks(prefix or "/", limit=ROWS, after=cursor, kinds=(kind,))
+        return client.list_locks("/" + prefix.removeprefix("/"), limit=ROWS, after=cursor, kinds=(kind,))
 
     listing: LockListing = await visit.ask((kind, prefix, after), ask)
     following = None if listing.next is None else listing.next.after.removeprefix(namespace)
@@ -39,14 +39,13 @@ async def election(visit: Visit) -> Page:
 
     async def ask(client: AsyncClient) -> Any:
         handle = client.election(name)
-        return await handle.leader(), await handle.candidates(LISTED_MAX + 1)
+        return await handle.leader(), await handle.candidates()
 
     leader, waiting = await visit.ask(("election", name), ask)
     facts = {
         "name": name,
         "leader": leader,
-        "candidates": waiting[:LISTED_MAX],
-        "is_cut": len(waiting) > LISTED_MAX,
+        "candidates": waiting,
         "command": visit.command("coord elections show", name),
     }
     return Page("election", facts)
@@ -61,8 +60,8 @@ async def groups(visit: Visit) -> Page:
 async def group(visit: Visit) -> Page:
     name = visit.given("name")
     members = await visit.ask(("group", name), lambda client: client.group(name).members())
-    rows = [{"member": each, "metadata": shown_metadata(each.metadata)} for each in members[:LISTED_MAX]]
-    facts = {"name": name, "rows": rows, "total": len(members), "command": visit.command("coord group ls", name)}
+    rows = [{"member": each, "metadata": shown_metadata(each.metadata)} for each in members]
+    facts = {"name": name, "rows": rows, "command": visit.command("coord group ls", name)}
     return Page("group", facts)
 
 

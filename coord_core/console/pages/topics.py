@@ -1,36 +1,57 @@
-"""The pages about topics: the position of each consumer group, and a preview of the messages."""
+"""The pages about topics: the position of each consumer group, the start of each message, and a whole message."""
 
 import asyncio
+import hashlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from datetime import datetime
+from http import HTTPStatus
 from typing import Any
 
 from starlette.routing import Route
 
-from coord_core.client.for_plugins import AsyncClient, TopicMessage
+from coord_core.client.for_plugins import AsyncClient, TopicMessage, fetch_records, list_topics, messages
 from coord_core.console.pages.sessions import number
-from coord_core.console.plugins import Plugins
+from coord_core.console.payloads import start_of
 from coord_core.console.search import ROWS
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import NotFound
-from coord_core.text import escaped_bytes
+from coord_core.protocol.topics import LATEST
+from coord_core.text import is_binary
 
-#: Messages per page, and the maximum number of characters shown of each.
-MESSAGES, SHOWN_MAX = 20, 2_000
+#: Messages per page, and the maximum number of bytes that it shows of each.
+MESSAGES, LISTED_BYTES_MAX = 20, 2_000
+
+_OFFSET = re.compile(r"[0-9]{1,18}")
+
+
+@dataclass(frozen=True, slots=True)
+class ShownMessage:
+    offset: int
+    when: datetime
+    key: bytes | None
+    headers: Mapping[str, bytes]
+    #: The part of the message that the page shows, and the size of the whole message.
+    payload: bytes
+    size: int
+    #: Whether a plugin has left out the arguments of a task.
+    is_redacted: bool
+    #: If the end is cut off: the start of the payload's SHA-256, which tells messages with the same start apart.
+    digest: str = ""
 
 
 @page
 async def topics(visit: Visit) -> Page:
-    prefix = visit.given("prefix").strip()
+    prefix, after = visit.given("prefix").strip(), visit.given("after")
 
-    async def ask(client: AsyncClient) -> Any:
-        found = await client.topics("/" + prefix.removeprefix("/"), ROWS)
-        paths = [each.path for each in found if each.groups]
-        states = await asyncio.gather(*(client.topic(path).info() for path in paths))
-        return found, dict(zip(paths, states, strict=True))
+    async def read(client: AsyncClient) -> dict[str, Any]:
+        found, has_more = await list_topics(client, "/" + prefix.removeprefix("/"), after, ROWS)
+        states = await asyncio.gather(*(client.topic(each.path).info() for each in found if each.groups))
+        lags = {state.path: max((group.lag for group in state.groups), default=0) for state in states if state}
+        return {"rows": found, "lags": lags, "next": found[-1].path if has_more else None, "prefix": prefix, "after": after}
 
-    found, states = await visit.ask(("topics", prefix), ask)
-    lags = {path: max((group.lag for group in state.groups), default=0) for path, state in states.items() if state is not None}
-    return Page("topics", {"rows": found, "lags": lags, "is_cut": found.more, "prefix": prefix})
+    return Page("topics", await visit.ask(("topics", prefix, after), read))
 
 
 @page
@@ -43,43 +64,61 @@ async def topic(visit: Visit) -> Page:
         state = await handle.info()
         if state is None:
             return None, ()
-        first = max(state.earliest, state.end - MESSAGES) if start is None else start
-        return state, await handle.read(first, MESSAGES)
+        first = max(state.earliest, state.end - MESSAGES) if start is None else min(start, state.end)
+        found = await handle.read(first, min(MESSAGES, state.end - first))
+        return state, [_shortened(_shown(each, visit.plugins.preview(each.payload))) for each in found]
 
-    state, messages = await visit.ask(("topic", name, start), ask)
+    state, listed = await visit.ask(("topic", name, start), ask)
     if state is None:
-        raise NotFound(f"There is no topic {name}: the first published message makes it")
+        raise _no_topic_error(name)
     facts = {
         "name": name,
         "state": state,
-        "messages": [format_message(each, visit.plugins) for each in reversed(messages)],
-        "older": max(state.earliest, messages[0].offset - MESSAGES) if messages and messages[0].offset > state.earliest else None,
-        "newer": messages[-1].offset + 1 if messages and messages[-1].offset + 1 < state.end else None,
+        "messages": listed[::-1],
+        "older": max(state.earliest, listed[0].offset - MESSAGES) if listed and listed[0].offset > state.earliest else None,
+        "newer": listed[-1].offset + 1 if listed and listed[-1].offset + 1 < state.end else None,
         "start": start,
         "command": visit.command(
-            "coord topic read", name, options={"--from": messages[0].offset if messages else "earliest", "--follow": True}
+            "coord topic read", name, options={"--from": listed[0].offset if listed else "earliest", "--follow": True}
         ),
     }
     return Page("topic", facts)
 
 
-def format_message(message: TopicMessage, plugins: Plugins) -> dict[str, Any]:
-    """Return a message's fields for display.  Bytes that are not UTF-8 are shown with Python's escapes."""
-    payload, published_at = plugins.preview(message.payload), message.published_at
-    assert isinstance(published_at, datetime)
-    try:
-        text = payload.decode()
-    except UnicodeDecodeError:
-        text = repr(payload)[2:-1]
-    return {
-        "offset": message.offset,
-        "when": published_at,
-        "key": "" if message.key is None else escaped_bytes(message.key),
-        "headers": {name: escaped_bytes(value) for name, value in message.headers.items()},
-        "lines": text[:SHOWN_MAX].splitlines(),
-        "left_out": max(0, len(text) - SHOWN_MAX),
-        "bytes": len(message.payload),
-    }
+@page
+async def message(visit: Visit) -> Page:
+    """Show one message.  It never changes and can be long, so the page is not refreshed."""
+    name, typed = visit.given("name"), visit.given("offset").strip()
+    offset = int(typed) if _OFFSET.fullmatch(typed) else None
+    fetched = await visit.ask(
+        ("message", name, offset), lambda client: fetch_records(client.topic(name), LATEST if offset is None else offset, 1)
+    )
+    if not fetched.topic:
+        raise _no_topic_error(name)
+    facts: dict[str, Any] = {"name": name, "offset": offset, "earliest": fetched.earliest, "end": fetched.end}
+    found = next((each for each in messages(fetched) if each.offset == offset), None)
+    if found is None:
+        status = HTTPStatus.BAD_REQUEST if offset is None else HTTPStatus.NOT_FOUND
+        return Page("no_message", facts | {"typed": typed}, refresh_s=0, status=status)
+    payload = found.payload if visit.given("whole") else visit.plugins.preview(found.payload)
+    command = visit.command("coord topic read", name, options={"--from": offset, "--limit": 1, "-o": "json"})
+    facts |= {"message": _shown(found, payload), "is_binary": is_binary(payload), "command": command}
+    return Page("message", facts, refresh_s=0)
 
 
-routes = [Route("/topics", topics), Route("/topics/show", topic)]
+def _shown(found: TopicMessage, payload: bytes) -> ShownMessage:
+    is_redacted = payload != found.payload
+    return ShownMessage(found.offset, found.published_at, found.key, found.headers, payload, len(found.payload), is_redacted)
+
+
+def _shortened(shown: ShownMessage) -> ShownMessage:
+    if len(shown.payload) <= LISTED_BYTES_MAX:
+        return shown
+    return replace(shown, payload=start_of(shown.payload, LISTED_BYTES_MAX), digest=hashlib.sha256(shown.payload).hexdigest()[:12])
+
+
+def _no_topic_error(name: str) -> NotFound:
+    return NotFound(f"There is no topic {name}: the first published message makes it")
+
+
+routes = [Route("/topics", topics), Route("/topics/show", topic), Route("/topics/message", message)]

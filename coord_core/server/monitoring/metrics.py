@@ -99,7 +99,9 @@ class _TopicCollector(Collector):
         sizes = [({"topic": path}, topic.bytes) for path, topic in topics]
         yield _labelled_gauge("coord_topic_size_bytes", "Size of the stored messages.", sizes)
         lags = [({"topic": path, "group": group.name}, group.lag) for path, topic in topics for group in topic.groups]
-        yield _labelled_gauge("coord_topic_lag_messages", "Number of messages that a consumer group has not processed.", lags)
+        yield _labelled_gauge(
+            "coord_topic_lag_messages", "Number of stored messages that a consumer group has not processed.", lags
+        )
         missed = [({"topic": path, "group": group.name}, group.missed) for path, topic in topics for group in topic.groups]
         yield _labelled_gauge(
             "coord_topic_missed_messages",

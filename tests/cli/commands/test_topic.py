@@ -104,3 +104,24 @@ def test_invalid_topic_position_is_a_usage_error(cluster: Dev) -> None:
 def test_superscript_is_no_position_and_no_size(cluster):
     assert "is not a position" in topic(cluster, "read", "/cli", "--from", "10²").stderr
     assert "is not a size" in topic(cluster, "create", "/t", "--max-bytes", "1024²").stderr
+
+
+def test_text_is_not_printed_like_the_bytes_that_it_spells(cluster: Dev) -> None:
+    shown = {b"a\nb": r"a\nb", rb"a\nb": r"a\\nb", b"a ": r"a\x20", "a\u200b".encode(): r"a\xe2\x80\x8b", rb'"\""': r'"\""'}
+    with coord_core.connect(cluster.url) as client:
+        for data in shown:
+            client.topic("/spelled").publish(data)
+            client.group("/spelling").join(data)
+        members = coord("--url", cluster.url, "group", "ls", "/spelling").stdout.splitlines()
+    assert [line.split("\t")[3] for line in topic(cluster, "read", "/spelled").stdout.splitlines()] == list(shown.values())
+    assert [line[members[0].index("METADATA") :].split()[0] for line in members[1:]] == list(shown.values())
+
+
+def test_lag_names_a_next_message_that_exists(cluster: Dev) -> None:
+    with coord_core.connect(cluster.url) as client:
+        client.topic("/short").create(max_records=2)
+        client.topic("/short").seek("slow", "earliest")
+        for _ in range(5):
+            client.topic("/short").publish(b"")
+    [group] = json.loads(topic(cluster, "lag", "/short", output="json").stdout)["groups"]
+    assert (group["committed"], group["next"], group["lag"], group["missed"]) == (0, 3, 2, 3)

@@ -13,7 +13,6 @@ from coord_celery.watching.console.metrics import metrics_of
 from coord_celery.watching.console.pages import TaskPages, ask_projects, link_to, shared_context
 from coord_celery.watching.console.repairs import Repairs, button_for
 from coord_celery.watching.monitoring.checks.waits import gate_text
-from coord_celery.watching.monitoring.history import RECEIVED
 from coord_celery.watching.monitoring.monitor import Overview, matching
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import Kind, Repair, without_repeated_advice
@@ -31,6 +30,8 @@ _SEARCH_ROWS = 20
 #: Maximum number of rows in each table of the first page.  Those with a problem come first.
 _HOME_ROWS = 10
 _MENU = (MenuItem("/work", "Tasks"), MenuItem("/work/workers", "Workers"), MenuItem("/work/beat", "Schedules"))
+_EVENTS_WITH_ARGUMENTS = ("task-sent", "task-received", "task-succeeded", "task-failed", "task-retried")
+_FIELDS_WITH_ARGUMENTS = ("args", "kwargs", "result", "exception", "traceback")
 #: How long a page about locks waits for the list of tasks, in seconds.
 _LINKS_TIMEOUT_S = 0.5
 
@@ -75,14 +76,16 @@ class CeleryPlugin(Plugin):
         return lock.removeprefix(namespace)
 
     def preview(self, payload: bytes) -> bytes:
-        """Leave out the arguments of a task's event.  The events topic and its dead letters can have any name."""
+        """Leave out the fields of a task's event that can have its arguments.  Topics with events can have any name."""
         try:
             event = json.loads(payload)
         except ValueError, RecursionError:
             return payload
-        if not isinstance(event, dict) or event.get("type") != RECEIVED:
+        if not isinstance(event, dict) or event.get("type") not in _EVENTS_WITH_ARGUMENTS:
             return payload
-        shown = {name: value for name, value in event.items() if name not in ("args", "kwargs")}
+        shown = {name: value for name, value in event.items() if name not in _FIELDS_WITH_ARGUMENTS}
+        if len(shown) == len(event):
+            return payload
         return json.dumps(shown, separators=(",", ":")).encode()
 
     async def menu(self, visit: Visit) -> Sequence[MenuItem]:
