@@ -7,6 +7,7 @@ may see and do, and keeps all state: several consoles can run, and each can answ
 - `certificate`: its certificate for HTTPS.
 - `clients`: a client of the cluster for each access token.
 - `pages`: the pages.  `plugins`: extensions by integrations, such as the pages about Celery's tasks.
+- `search`, `search_names`, `search_filter`: the search.
 - `payloads`: shows bytes exactly.
 - `menu`: the navigation.  `metrics`: the state of tasks, for Prometheus.
 - `actions`: the form of an operator's action.  `proposals`: the core's actions.

@@ -5,8 +5,7 @@ show a number of waiters count both.
 """
 
 import asyncio
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -18,6 +17,8 @@ from coord_core.protocol.locks import ListedLock
 
 #: Maximum number of queues of parked messages that the console reads, and of keys in each.  A Celery app has one such queue.
 _LOTS_MAX, _KEYS_MAX = 50, 500
+#: If there are only a few queues, it reads more keys: up to this number in all.
+_ALL_KEYS_MAX = 5_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,33 +37,51 @@ class ParkedKey:
     consumer: Owner | None
 
 
-async def lots_of(client: AsyncClient, prefix: str = "/") -> Sequence[ListedLock]:
-    return (await client.list_locks(prefix, limit=_LOTS_MAX, kinds=("parking",))).rows
+@dataclass(frozen=True, slots=True)
+class Parked:
+    lots: Sequence[ListedLock]
+    #: The keys for which work waits, those with the most work first.
+    keys: Sequence[ParkedKey]
+    #: Whether there are more lots or keys than the console reads.
+    is_cut: bool
 
 
-async def parked_keys(client: AsyncClient, lots: Sequence[ListedLock] | None = None) -> Sequence[ParkedKey]:
-    """Return the keys for which work waits, those with the most work first."""
-
-    async def read_keys(path: str) -> list[ParkedKey]:
-        state = await client.parking(path).info(_KEYS_MAX)
-        return [] if state is None else [_as_parked_key(path, each, state.consumer) for each in state.keys if each.waiting]
-
-    paths = [row.path.removeprefix(client.namespace) for row in (await lots_of(client) if lots is None else lots)[:_LOTS_MAX]]
-    found = [each for part in await asyncio.gather(*map(read_keys, paths)) for each in part]
-    return sorted(found, key=lambda each: -each.waiting)
+async def read_parked(client: AsyncClient, is_wanted: Callable[[str], bool] = lambda _path: True) -> Parked:
+    """Return the parking lots, and the keys of the wanted ones."""
+    listing = await client.list_locks("/", limit=_LOTS_MAX, kinds=("parking",))
+    paths = [row.path.removeprefix(client.namespace) for row in listing.rows if row.waiters_total and is_wanted(row.path)]
+    parts = await asyncio.gather(*(_read_keys(client, path, max(_KEYS_MAX, _ALL_KEYS_MAX // len(paths))) for path in paths))
+    keys = sorted((each for found, _ in parts for each in found), key=lambda each: -each.waiting)
+    return Parked(listing.rows, keys, is_cut=listing.next is not None or any(is_cut for _, is_cut in parts))
 
 
-def may_be_cut(lots: Sequence[ListedLock], keys: Sequence[ParkedKey]) -> bool:
-    """Return whether `lots_of` or `parked_keys` has reached its limit."""
-    return len(lots) >= _LOTS_MAX or _KEYS_MAX in Counter(key.lot for key in keys).values()
+async def _read_keys(client: AsyncClient, lot: str, keys_max: int) -> tuple[list[ParkedKey], bool]:
+    """Return the keys for which work waits, and whether the lot has further keys."""
+    found, after, count = list[ParkedKey](), "", 0
+    while count < keys_max:
+        state = await client.parking(lot).info(_KEYS_MAX, after)
+        if state is None or not state.keys:
+            return found, False
+        found += (_as_parked_key(lot, each, state.consumer) for each in state.keys if each.waiting)
+        after, count = state.keys[-1].key, count + len(state.keys)
+        if count >= state.keys_total:
+            return found, False
+    return found, True
+
+
+async def find_key(client: AsyncClient, lot: str, key: str) -> ParkedKeyStatus | None:
+    """Return the state of one key.  The cluster lists the keys after a text, so this starts just before it."""
+    before = chr(max(1, ord(key[-1])) - 1).encode(errors="ignore").decode()
+    state = await client.parking(lot).info(_KEYS_MAX, key[:-1] + before)
+    return None if state is None else next((each for each in state.keys if each.key == key), None)
 
 
 async def parked_for(
     client: AsyncClient, plugins: Plugins, lock: str, max_pieces: int
 ) -> tuple[Sequence[ParkedKey], Sequence[tuple[str, WaitingPiece]]]:
     """Return the keys whose work waits for a lock, and the first pieces with their labels."""
-    lots, path = await lots_of(client), client.namespace + lock
-    keys = [each for each in await parked_keys(client, lots) if each.lock == path]
+    parked, path = await read_parked(client), client.namespace + lock
+    lots, keys = parked.lots, [each for each in parked.keys if each.lock == path]
     if not keys:
         keys = [found for row in lots if (found := await _find_parked_queue_for_lock(client, plugins, row.path, path)) is not None]
     pieces = list[tuple[str, WaitingPiece]]()
@@ -74,7 +93,7 @@ async def parked_for(
 
 
 async def _find_parked_queue_for_lock(client: AsyncClient, plugins: Plugins, lot: str, lock: str) -> ParkedKey | None:
-    """Find the key of a lock in a lot with more keys than `parked_keys` reads."""
+    """Find the key of a lock in a lot with more keys than `read_parked` reads."""
     plugin = plugins.of_lot(lot)
     if plugin is None or (key := plugin.key_in(lot, lock)) is None:
         return None

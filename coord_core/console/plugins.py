@@ -21,6 +21,9 @@ LEVELS = ("error", "warning", "notice")
 #: Healthy work has notices, too, so they are only listed.  But with one of these kinds, "No problem found" would mislead.
 _HEADLINE_NOTICES = ("unknown", "limit_paused")
 
+#: Maximum number of `Matches` of each kind.
+MATCHES_MAX = 20
+
 #: The path of a lock, without the client's namespace, and the label of one of its holders or waiters.
 PathAndLabel = tuple[str, str]
 
@@ -31,6 +34,36 @@ class Section:
 
     template: str
     facts: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """Something with a page of its own that a search has found."""
+
+    #: A noun whose plural has an "s", such as "topic".
+    kind: str
+    name: str
+    #: The path and the query of its page.
+    page: str
+    query: Mapping[str, object]
+    detail: str = ""
+
+
+@dataclass(slots=True)
+class Matches:
+    rows: list[Match] = field(default_factory=list)
+    #: The kinds that have more than `MATCHES_MAX` matches, and what the search has not read completely, in the plural.
+    more: list[str] = field(default_factory=list)
+    unread: list[str] = field(default_factory=list)
+
+    def add(self, matches: Sequence[Match]) -> None:
+        """Add the matches of one kind."""
+        self.rows += matches[:MATCHES_MAX]
+        if len(matches) > MATCHES_MAX:
+            self.more.append(f"{matches[0].kind}s")
+
+    def sections(self, title: str) -> list[Section]:
+        return [Section("matches", {"title": title, "found": self})] if self.rows or self.more else []
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Finds locks by name, holder, waiter, host or session, also among 100,000.
+"""Finds locks by name, holder, waiter, host or session, also among 100,000.  `search_names` finds all other things.
 
 The cluster can list names by prefix.  For everything else, the console reads the list and checks each row.  It stops when it has
 enough rows, and caches the result for ten seconds, because a whole list costs the leader some time.  Only a few searches run at a
@@ -6,19 +6,19 @@ time (`Searches`): they share the console's processor, and the connection, with 
 """
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from coord_core.client.for_plugins import AsyncClient, core_of
-from coord_core.console.parked import ParkedKey, parked_keys, with_parked
-from coord_core.console.plugins import Plugins
+from coord_core.console.parked import ParkedKey, read_parked, with_parked
+from coord_core.console.plugins import Matches, Plugins
+from coord_core.console.search_filter import SearchFilter
+from coord_core.console.search_names import names_with_prefix, names_with_text
 from coord_core.errors import Busy, CoordError, WrongType
-from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import ListCursor, ListedLock, LockParty
 
 if TYPE_CHECKING:
@@ -39,8 +39,6 @@ SEARCHED_SHARED_MAX, SEARCHED_HOLDERS_MAX = 500, 200
 SEARCH_FRESH_S = 10.0
 #: Maximum number of concurrent searches in one console, and how long another one waits for a free slot.
 SEARCHES_MAX, SEARCH_QUEUE_TIMEOUT_S = 2, 5.0
-
-_SESSION_QUERY = re.compile(r"session:(\d{1,18})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +69,7 @@ class SearchResult:
     rows: Sequence[ListedLock]
     waiters: Sequence[WaiterMatch] = ()
     parked: Sequence[ParkedMatch] = ()
+    names: Matches = field(default_factory=Matches)
     #: The cursor for the next page.  None: the list is complete.
     next: ListCursor | None = None
     #: How many rows the search has scanned.
@@ -79,6 +78,8 @@ class SearchResult:
     is_cut: bool = False
     #: Whether the search has skipped holders or waiters, because there are too many or a query failed.
     is_partial: bool = False
+    #: Whether there is parked work that was not read, so that numbers of waiters may be too low.
+    lacks_parked: bool = False
     #: Only `longest_queues` sets the next two fields. `standing_by` is the number of clients that wait for plugins' internal locks.
     #: `of_plugins` has the paths of the locks that plugins' tasks wait for.
     standing_by: int = 0
@@ -86,15 +87,17 @@ class SearchResult:
 
 
 async def by_name(client: AsyncClient, plugins: Plugins, prefix: str, after: ListCursor | None) -> SearchResult:
-    """Return the locks whose names start with `prefix`.  Only a prefix finds the internal locks of plugins."""
-    listing, parked = await asyncio.gather(client.list_locks(prefix or "/", limit=ROWS, after=after), parked_keys(client))
+    """Return everything whose name starts with `prefix`.  Only a prefix finds the internal locks of plugins."""
+    listing, parked = await asyncio.gather(client.list_locks(prefix or "/", limit=ROWS, after=after), read_parked(client))
     rows = [row for row in listing.rows if prefix or not plugins.is_internal(row.path)]
-    return SearchResult(with_parked(rows, parked), next=listing.next)
+    names = await names_with_prefix(client, prefix) if prefix and after is None else Matches()
+    return SearchResult(with_parked(rows, parked.keys), names=names, next=listing.next, lacks_parked=parked.is_cut)
 
 
 async def longest_queues(client: AsyncClient, plugins: Plugins, max_rows: int = QUEUES) -> SearchResult:
     """Return the locks with the most waiting clients and parked tasks."""
-    listing, parked = await asyncio.gather(client.list_locks("/", limit=QUEUES_MAX, contended=True), parked_keys(client))
+    listing, lots = await asyncio.gather(client.list_locks("/", limit=QUEUES_MAX, contended=True), read_parked(client))
+    parked = lots.keys
     rows = {row.path: row for row in listing.rows if not plugins.is_internal(row.path)}
     standing_by = sum(row.waiters_total for row in listing.rows if row.path not in rows)
     others = list(dict.fromkeys(each.lock for each in parked if each.lock not in rows))[:max_rows]
@@ -105,7 +108,7 @@ async def longest_queues(client: AsyncClient, plugins: Plugins, max_rows: int = 
         rows |= {row.path: row for row in found.rows if row.path in others}
     longest = sorted(with_parked(rows.values(), parked), key=lambda row: -row.waiters_total)
     of_plugins = frozenset(each.lock for each in parked if plugins.of_lot(each.lot) is not None)
-    is_cut = len(longest) > max_rows or listing.next is not None
+    is_cut = len(longest) > max_rows or listing.next is not None or lots.is_cut
     return SearchResult(longest[:max_rows], is_cut=is_cut, standing_by=standing_by, of_plugins=of_plugins)
 
 
@@ -138,39 +141,29 @@ async def search(client: AsyncClient, plugins: Plugins, text: str) -> SearchResu
 
     `session:4711` finds what a session holds and waits for.
     """
-    wanted = _SearchFilter(text)
-    keys = await parked_keys(client)
-    others = [key for key in keys if plugins.of_lot(key.lot) is None]  # each plugin searches its own waiting tasks
-    held, (waiters, is_partial), parked = await asyncio.gather(
-        _scan_locks(client, wanted), _find_waiters(client, wanted), _find_parked_messages(client, wanted, others)
+    wanted = SearchFilter(text, client.namespace)
+    lots = await read_parked(client)
+    others = [key for key in lots.keys if plugins.of_lot(key.lot) is None]  # each plugin searches its own waiting tasks
+    held, (waiters, is_partial), parked, names = await asyncio.gather(
+        _scan_locks(client, wanted),
+        _find_waiters(client, wanted),
+        _find_parked_messages(client, wanted, others),
+        names_with_text(client, wanted),
     )
-    is_partial = is_partial or held.is_partial or len(others) > SEARCHED_QUEUES_MAX
-    return replace(held, rows=with_parked(held.rows, keys), waiters=waiters, parked=parked, is_partial=is_partial)
+    names.more += [what for what, found in (("waiters", waiters), ("pieces of parked work", parked)) if len(found) > ROWS]
+    has_long_queue = any(key.waiting > SEARCHED_WAITERS_MAX for key in others)
+    return replace(
+        held,
+        rows=with_parked(held.rows, lots.keys),
+        waiters=waiters[:ROWS],
+        parked=parked[:ROWS],
+        names=names,
+        is_partial=is_partial or held.is_partial,
+        lacks_parked=lots.is_cut or has_long_queue or len(others) > SEARCHED_QUEUES_MAX,
+    )
 
 
-class _SearchFilter:
-    def __init__(self, text: str) -> None:
-        session = _SESSION_QUERY.fullmatch(text.strip())
-        self._session = None if session is None else int(session[1])
-        self._text = text.strip().casefold()
-
-    def matches_row(self, row: ListedLock) -> bool:
-        if self._session is not None:
-            return row.holder is not None and row.holder.session == self._session
-        owner = row.holder.owner if row.holder is not None else row.closed.owner if row.closed is not None else None
-        return self.matches_name(row.path) or (owner is not None and self._matches_owner(owner))
-
-    def matches(self, party: AnyParty) -> bool:
-        return party.session == self._session if self._session is not None else self._matches_owner(party.owner)
-
-    def matches_name(self, name: str) -> bool:
-        return self._session is None and self._text in name.casefold()
-
-    def _matches_owner(self, owner: Owner) -> bool:
-        return self._text in owner.host.casefold() or self._text in owner.label.casefold() or self._text == str(owner.pid)
-
-
-async def _scan_locks(client: AsyncClient, wanted: _SearchFilter) -> SearchResult:
+async def _scan_locks(client: AsyncClient, wanted: SearchFilter) -> SearchResult:
     rows, scanned, after = list[ListedLock](), 0, None
     shared = list[ListedLock]()
     while scanned < SCANNED_MAX:
@@ -184,10 +177,11 @@ async def _scan_locks(client: AsyncClient, wanted: _SearchFilter) -> SearchResul
     others, is_partial = await _read_rows(shared, SEARCHED_SHARED_MAX, partial(_row_with_matching_holder, client, wanted))
     is_partial = is_partial or any(row.taken > SEARCHED_HOLDERS_MAX for row in shared)
     rows = sorted(rows + others, key=lambda row: row.path)
-    return SearchResult(rows[:ROWS], scanned=scanned, is_cut=after is not None or len(rows) > ROWS, is_partial=is_partial)
+    is_cut = after is not None or len(rows) > ROWS
+    return SearchResult(rows[:ROWS], scanned=scanned, is_cut=is_cut, is_partial=is_partial)
 
 
-async def _row_with_matching_holder(client: AsyncClient, wanted: _SearchFilter, row: ListedLock) -> list[ListedLock]:
+async def _row_with_matching_holder(client: AsyncClient, wanted: SearchFilter, row: ListedLock) -> list[ListedLock]:
     """Return the row with a holder that matches, if there is one.  A listing has only the first holder."""
     state = await _read_state(client, row.path.removeprefix(client.namespace), row.kind, SEARCHED_HOLDERS_MAX, 0)
     for each in getattr(state, "holders", ()):
@@ -197,7 +191,7 @@ async def _row_with_matching_holder(client: AsyncClient, wanted: _SearchFilter, 
     return []
 
 
-async def _find_waiters(client: AsyncClient, wanted: _SearchFilter) -> tuple[list[WaiterMatch], bool]:
+async def _find_waiters(client: AsyncClient, wanted: SearchFilter) -> tuple[list[WaiterMatch], bool]:
     """Return the waiters in the longest queues, and whether some waiters were not read."""
 
     async def read_row(row: ListedLock) -> list[WaiterMatch]:
@@ -207,7 +201,8 @@ async def _find_waiters(client: AsyncClient, wanted: _SearchFilter) -> tuple[lis
 
     queues = await client.list_locks("/", limit=QUEUES_MAX, kinds=("lock", "semaphore", "read-write lock"), contended=True)
     found, is_partial = await _read_rows(sorted(queues.rows, key=lambda row: -row.waiters_total), SEARCHED_QUEUES_MAX, read_row)
-    return found[:ROWS], is_partial or any(row.waiters_total > SEARCHED_WAITERS_MAX for row in queues.rows)
+    has_long_queue = any(row.waiters_total > SEARCHED_WAITERS_MAX for row in queues.rows)
+    return found, is_partial or has_long_queue or queues.next is not None
 
 
 async def _read_rows[T](
@@ -233,7 +228,7 @@ async def _read_state(client: AsyncClient, path: str, kind: str, holders: int, w
     return await core_of(client).lock_state(path, waiters)
 
 
-async def _find_parked_messages(client: AsyncClient, wanted: _SearchFilter, keys: Sequence[ParkedKey]) -> list[ParkedMatch]:
+async def _find_parked_messages(client: AsyncClient, wanted: SearchFilter, keys: Sequence[ParkedKey]) -> list[ParkedMatch]:
     """Return the pieces whose id matches, and the first one for each lock whose name does: listings omit free locks."""
 
     async def read_row(key: ParkedKey) -> list[ParkedMatch]:
@@ -244,4 +239,4 @@ async def _find_parked_messages(client: AsyncClient, wanted: _SearchFilter, keys
             each for number, each in enumerate(found) if wanted.matches_name(each.id) or (not number and wanted.matches_name(path))
         ]
 
-    return [each for part in await asyncio.gather(*map(read_row, keys[:SEARCHED_QUEUES_MAX])) for each in part][:ROWS]
+    return [each for part in await asyncio.gather(*map(read_row, keys[:SEARCHED_QUEUES_MAX])) for each in part]

@@ -9,7 +9,9 @@ from starlette.routing import Route
 
 from coord_core.client.for_plugins import AsyncClient, fetch_any_lock_state, fetch_pause_left_s
 from coord_core.console.parked import parked_for
+from coord_core.console.plugins import Match, Matches
 from coord_core.console.search import SEARCH_FRESH_S, Searches, SearchResult, TooManySearches, by_name, longest_queues
+from coord_core.console.search_filter import SearchFilter
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import WrongType
 from coord_core.health.explain import explain, explain_pause, how_it_ended, is_free, kind_of, what_frees
@@ -37,13 +39,22 @@ async def locks(visit: Visit) -> Page:
             )
         except TooManySearches as error:
             return Page("search_waits", {"q": text, "message": error.message}, status=HTTPStatus.SERVICE_UNAVAILABLE)
-        facts["sections"] = await visit.plugins.search(visit, text)
+        nodes = await _find_nodes(visit, text)
+        facts["sections"] = [*nodes.sections("Nodes"), *await visit.plugins.search(visit, text), *found.names.sections("Names")]
         return Page("locks", {**facts, **await _result_variables(visit, found)}, refresh_s=int(SEARCH_FRESH_S))
     cursor = ListCursor(BY_NAME, visit.client.namespace + after) if after else None
     found = await visit.ask(("locks", text, after), lambda client: by_name(client, visit.plugins, text, cursor))
+    facts["sections"] = found.names.sections("Names")
     if not text and not after:
         facts["queues"] = (await visit.ask("queues", lambda client: longest_queues(client, visit.plugins))).rows
     return Page("locks", {**facts, **await _result_variables(visit, found, facts["queues"])})
+
+
+async def _find_nodes(visit: Visit, text: str) -> Matches:
+    found, wanted = Matches(), SearchFilter(text, "")
+    nodes = (await visit.health()).report.answered[0].members
+    found.add([Match("node", each.name, "/", {}) for each in nodes if wanted.matches_name(each.name)])
+    return found
 
 
 async def _result_variables(visit: Visit, found: SearchResult, queues: Sequence[ListedLock] = ()) -> Mapping[str, Any]:

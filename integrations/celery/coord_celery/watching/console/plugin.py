@@ -19,7 +19,7 @@ from coord_celery.watching.monitoring.problem import Kind, Repair, without_repea
 from coord_celery.watching.monitoring.snapshot import Reserved, reserved_keys
 from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
 from coord_core import AsyncClient, errors
-from coord_core.console.plugins import Button, Home, LockNotes, MenuItem, PathAndLabel, Plugin, Section, WorkProblem
+from coord_core.console.plugins import Button, Home, LockNotes, Match, Matches, MenuItem, PathAndLabel, Plugin, Section, WorkProblem
 from coord_core.console.visit import Visit
 
 _LOT_PATTERN = re.compile(r"(.*)/celery/apps/[^/]+/(?:waiting|refused|waiting-[0-9a-f]{12})")
@@ -144,10 +144,11 @@ class CeleryPlugin(Plugin):
         overview = await self._pages.overview(visit)
         tasks = matching(overview.tasks, text)
         is_loading = overview.loaded < 1
+        named = _find_names(overview, text).sections("Celery")
         if not tasks and not is_loading:
-            return []
+            return named
         context = {**shared_context(overview), "text": text, "tasks": tasks[:_SEARCH_ROWS], "total": len(tasks)}
-        return [Section("celery/found", context)]
+        return [*named, Section("celery/found", context)]
 
     async def lock(self, visit: Visit, path: str, labels: Sequence[str]) -> LockNotes:
         resource = paths.resource_at(path)
@@ -210,6 +211,24 @@ class CeleryPlugin(Plugin):
                 if button := _pause_or_resume_button(visit, namespace, path):
                     buttons.append(button)
         return LockNotes(links, buttons=buttons)
+
+
+def _find_names(overview: Overview, text: str) -> Matches:
+    """Return the kinds of tasks, the workers and the periodic tasks whose names contain the text."""
+    kinds = [Match("task name", name, "/work/kind", {"project": project, "name": name}) for project, name in overview.summaries]
+    workers = []
+    entries = []
+    for namespace in overview.namespaces:
+        workers += [Match("worker", each.info.name, "/work/workers", {}) for each in namespace.snapshot.workers if each.info]
+        for schedule in namespace.schedules:
+            entries += [
+                Match("periodic task", each.name, "/work/beat", {"name": schedule.path}, each.rule) for each in schedule.entries
+            ]
+
+    found = Matches()
+    for matches in (kinds, workers, entries):
+        found.add([match for match in matches if text.casefold() in match.name.casefold()])
+    return found
 
 
 def _title_of(path: str, label: str, overview: Overview) -> str:
