@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import coord_celery
 import pytest
@@ -24,7 +23,6 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.imports import symbol_by_name
 from celery.worker import WorkController
 from celery.worker.control import conf
-from celery.worker.request import Request
 from coord_celery import SingletonTask, init_app, limited_task, singleton_task
 from coord_celery.cluster.link import PoolChildConnection, ProducerConnection
 from coord_celery.config.settings import SETTINGS, Settings
@@ -422,20 +420,6 @@ def test_only_the_thread_that_runs_a_prefork_worker_must_not_block(app):
     with ThreadPoolExecutor(1) as worker:
         worker.submit(link.enter_event_loop).result()
         assert (worker.submit(lambda: link.must_not_block).result(), link.must_not_block) == (True, False)
-
-
-@pytest.mark.parametrize("acks_late", [False, True])
-def test_task_that_a_cold_shutdown_has_stopped_is_logged(acks_late, caplog, monkeypatch):
-    """Its state is RETRY, but nobody publishes it again.  With `acks_late`, the broker delivers it again."""
-    app = make_app({})
-    task = app.tasks["tests.coord_celery.shop.guarded"]
-    monkeypatch.setattr(task, "acks_late", acks_late)
-    message = Mock(headers={"id": "night", "task": task.name}, properties={}, delivery_info={})
-    request = Request(message, app=app, task=task, body=[["k"], {}, {}], decoded=True)
-    request.time_start = time.monotonic()
-    request.cancel(Mock())
-    logged = "guarded[night] was stopped by the shutdown of its worker, and does not run again" in caplog.text
-    assert logged is not acks_late
 
 
 def test_event_loop_of_a_worker_publishes_without_contacting_the_cluster():

@@ -19,7 +19,7 @@ INTERNAL = {
         adapter adapter.* app beat.* bootsteps brokers brokers.* callbacks cluster cluster.* commands.* config config.* definition
         definition.* events.bootsteps events.buffer events.calling events.calls events.consumers events.details
         events.dispatcher events.event_types events.handlers events.logs events.recorder events.records
-        events.handover events.losses events.settings messages messages.* pool pool.* publishing.*
+        events.handover events.losses events.settings lost lost.* messages messages.* pool pool.* publishing.*
         pending pending.* reservations reservations.* running.*
         tasks.* throttled_log waiting.* watching watching.* worker.* workflows workflows.*
     """,

@@ -21,11 +21,14 @@ from celery.exceptions import ImproperlyConfigured
 from coord_celery import callbacks
 from coord_celery.adapter.pools import Pool, is_forked, is_solo, pool_of, slots_of
 from coord_celery.adapter.releases import check_worker
+from coord_celery.adapter.request import runs_tasks
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first
 from coord_celery.cluster.link import AppLink
 from coord_celery.config.setting_names import real_name
 from coord_celery.config.settings import Settings
+from coord_celery.lost.announcer import Announcer
+from coord_celery.lost.returning import Returning
 from coord_celery.messages.signing import warn_of_unsigned
 from coord_celery.pending.dispatcher import PendingDispatcher
 from coord_celery.pool import programs, time_limits
@@ -49,6 +52,7 @@ from coord_celery.worker.membership import Membership, WorkerInfo
 from coord_celery.worker.old_workers import OldWorkerWatch
 from coord_celery.worker.session import WorkerSession
 from coord_celery.worker.stopped_tasks import StoppedTasks
+from coord_core import Client
 from coord_core.system import pidfds
 from coord_core.system.greenlets import patched_by
 
@@ -69,6 +73,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._session: WorkerSession | None = None
         self._child_monitor: ChildMonitor | None = None
         self._dispatchers: list[TaskDispatcher | PendingDispatcher] = []
+        self._returning: Returning | None = None
+        self._announcer: Announcer | None = None
         self._reporter: Reporter | None = None
         self._observer: Observer | None = None
         self._shared_state: SharedState | None = None
@@ -106,7 +112,9 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         session = self._session = self._new_session(worker, settings)
         self.membership = Membership(worker.app.main, self.worker_info)
         self._reporter = Reporter(session, self.membership, self.activity, batch, ConfigurationReport(worker, self.worker_info))
-        session.on_open = self.membership.join_later
+        returning = self._returning = Returning(worker.app.main, settings)
+        self._announcer = Announcer(worker.app, session.client, lambda: returning.others_back_s)
+        session.on_open = self._on_session_open
         if self._shared_state is not None:
             assert self._stopped_tasks is not None
             self._child_monitor = ChildMonitor(self._shared_state, session, self._stopped_tasks)
@@ -118,6 +126,11 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._link.become_main_process(self._shared_state, has_solo_pool=is_solo(worker))
         session.contact = self._link.contact()
         worker.coord = self
+
+    def _on_session_open(self, client: Client) -> None:
+        assert self._returning is not None
+        self._returning.on_open(client)
+        self.membership.join_later(client)
 
     def _warn_if_programs_are_not_killed(self, conf: Any, settings: Settings) -> None:
         is_effective = settings.kills_programs and self._pool is Pool.PROCESSES
@@ -158,6 +171,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start_threads(self) -> None:
         """Called after the pool and the beat have forked."""
         assert self._session is not None
+        assert self._announcer is not None
         assert self._reporter is not None
         self._session.start()
         self._link.use_session(self._session)
@@ -165,6 +179,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._watches.enter_context(old_workers.running(ThrottledLog(), on_failure=lambda: None))
         for dispatcher in self._dispatchers:
             dispatcher.start()
+        self._announcer.start()
         self._reporter.start()
         if self._child_monitor is not None:
             self._child_monitor.start()
@@ -176,11 +191,15 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._link.become_producer()
         for dispatcher in self._dispatchers:
             dispatcher.stop()
+        if self._announcer is not None:
+            self._announcer.stop()
         if self._reporter is not None:
             self._reporter.stop()
         if self._shared_state is not None:  # a cold shutdown has cut runs short, and the end of the session releases their locks
             programs.kill_and_log(programs.marks_of(self._shared_state.occupied()), "the tasks that the shutdown has stopped")
         if self._session is not None:
+            if self._returning is not None and not (runs_tasks() or self._session.contact.is_lost):
+                self._returning.before_close()
             self._session.stop()
         for dispatcher in self._dispatchers:
             dispatcher.join()

@@ -3,7 +3,6 @@
 A message can be that of a guarded task, a step of a workflow, both or neither.  The workflow's lock is the outer one.
 """
 
-import logging
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,6 +17,7 @@ from coord_celery.brokers.rabbitmq.support import confirming
 from coord_celery.definition.declaration import check_plain
 from coord_celery.events.calls import calls
 from coord_celery.events.recorder import Recording
+from coord_celery.lost.cancelled import error_of_cancelled
 from coord_celery.messages.copies import acknowledge_former
 from coord_celery.messages.headers import OBSERVED, OUTBOX_HEADER, PARKED_HEADER, forget_waiting, turn_queues
 from coord_celery.messages.stamps import stamp_in
@@ -35,9 +35,6 @@ from coord_celery.watching.observer import Observer
 from coord_celery.worker.stopped_tasks import StoppedTasks, explain_exception
 from coord_celery.workflows import pending, steps
 from coord_celery.workflows.sending import send_step
-
-logger = logging.getLogger("coord.celery")
-
 
 # --- In any process that publishes ------------------------------------------------------------------------------------------------
 
@@ -116,6 +113,7 @@ def prepare(
             keeps_result=keeps_result,
             failed=arrival_order.finish,
             repeat=repeats.repeat,
+            explain_cancel=error_of_cancelled,
             record=record,
             observe=observe,
         )
@@ -194,13 +192,6 @@ def on_revoked(task: Task, context: Any, *, expired: bool) -> None:
         steps.on_revoked(task, context)
     if isinstance(task, GuardedTask):
         abandon(task.app, vars(context), states.REVOKED, TaskRevokedError("expired" if expired else "revoked"), has_expired=expired)
-
-
-def on_cancelled(task: Task, context: Any) -> None:
-    """Log a task that a cold shutdown has stopped.  Celery sets its state to RETRY, but does not publish it again."""
-    if isinstance(task, GuardedTask) and not task.acks_late:
-        what = "was stopped by the shutdown of its worker, and does not run again: for that, it needs acks_late=True"
-        logger.warning("Task %s[%s] %s", task.name, context.id, what)
 
 
 def on_discarded(app: Celery, message: Any, error: BaseException | None, *, unknown_task: str | None) -> None:

@@ -44,6 +44,7 @@ OF_WORKERS = (
     "celery.worker.control:Panel.data",
     "celery.worker.request:Request._already_cancelled",
     "celery.worker.request:Request._already_revoked",
+    "celery.worker.request:Request._announce_cancelled",
     "celery.worker.request:Request._announce_revoked",
     "celery.worker.request:Request._context",
     "celery.worker.request:Request._eta_timer_entry",

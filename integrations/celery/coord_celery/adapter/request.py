@@ -10,6 +10,7 @@ The class does up to four things for a task (`Duties`):
 It also requeues a task with `acks_late` that has failed because of its broker, if that is Redis
 (`brokers/redis/adapter/faults.py`).  And it reports a task as revoked if the process that should run it has found that out
 (`Revoked`).  If coord has killed the task's process, the task's `WorkerLostError` says so, unless the task is sent again.
+A task that a cold shutdown stops ends like one whose process was killed.  Celery would store RETRY, and send no retry.
 
 For an error of the worker's main process, Celery's event `task-failed` has the name of billiard's wrapper.  Here it gets the error.
 """
@@ -135,6 +136,9 @@ class Duties:
     #: Is called for a task that coord has stopped, with the task, its `Context`, the stop, and a function that requeues the message
     #: if that is not acknowledged.  Returns the details of this run's end if Celery has nothing to do; None for Celery's handling.
     repeat: Callable[[Task, Any, Stop, Callable[[], object] | None], Any] | None = None
+    #: Is called with the task and the `Context` of an acknowledged request that the worker cancels.  Returns the text of its
+    #: `WorkerLostError`; None if it has its outcome.
+    explain_cancel: Callable[[Task, Any], str | None] | None = None
 
 
 class CoordRequest:
@@ -170,6 +174,8 @@ class CoordRequest:
     _details: Any = None
     #: The error whose failure Celery is reporting.
     _error: BaseException | None = None
+    #: Whether the task has failed because the worker has cancelled it.
+    _has_failed_by_cancel = False
     #: When a pool process has accepted the task, on the clock `time.monotonic`.
     _accepted_s = 0.0
 
@@ -260,6 +266,8 @@ class CoordRequest:
 
     def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
         """Acknowledge, because the pool process may be dead.  After a cold shutdown the message goes back to the broker instead."""
+        if self._has_failed_by_cancel:
+            return None
         _accepted.pop(self.request_dict.get(DELIVERY, ""), None)
         if self.coord_duties.failed is not None:
             self.coord_duties.failed(self.request_dict)
@@ -268,7 +276,7 @@ class CoordRequest:
         if stop is not None and stop_in(exc_info) is None:
             exc_info = _failure_with(WorkerLostError(stop.text))
         error = self._error = _error_of(exc_info)
-        token = is_reporting_stop.set(stop is not None)
+        token = is_reporting_stop.set(stop is not None or is_reporting_stop.get())
         try:
             if isinstance(error, Revoked):
                 self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
@@ -296,6 +304,23 @@ class CoordRequest:
                 looks_internal = exc_info.internal or not options.get("return_ok")
                 is_internal = looks_internal and not isinstance(error, _ENDS_OF_THE_BODY)
                 self._observation.ended(error, self._details, is_internal=is_internal)
+
+    def _announce_cancelled(self, emit_retry: bool = True) -> None:
+        explain = self.coord_duties.explain_cancel
+        text = None
+        if explain is not None and self.acknowledged:  # otherwise the broker delivers the message again
+            text = explain(self.task, self._context)
+        if text is None:
+            super()._announce_cancelled(emit_retry=emit_retry and explain is None)  # type: ignore[misc]
+            return
+        token = is_reporting_stop.set(True)
+        try:
+            self.on_failure(_failure_with(WorkerLostError(text)))
+        except Exception as error:  # noqa: BLE001 - of the result backend.  The shutdown has yet to stop the other tasks
+            logger.error("the failure of task %s cannot be stored: %s", self.id, type(error).__name__)
+        finally:
+            is_reporting_stop.reset(token)
+        self._already_cancelled = self._has_failed_by_cancel = True
 
     def _worker_lost_info(self, exc: BaseException) -> Any:
         """Celery reports a task that has called `sys.exit` as a lost process."""

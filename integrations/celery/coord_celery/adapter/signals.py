@@ -32,9 +32,6 @@ class Callbacks(Protocol):
     def on_revoked(self, task: Task, context: Any, *, expired: bool) -> None:
         """Main process: a task is revoked or has expired."""
 
-    def on_cancelled(self, task: Task, context: Any) -> None:
-        """Main process: a cold shutdown, or the loss of the broker's connection, has stopped a task."""
-
     def on_discarded(self, app: Celery, message: Any, error: BaseException | None, *, unknown_task: str | None) -> None:
         """Main process: the worker has discarded a message, because it does not know the task or cannot read the call."""
 
@@ -69,10 +66,6 @@ def connect(callbacks: Callbacks) -> None:
     def revoked(sender: Any = None, request: Any = None, expired: bool = False, **_: Any) -> None:
         callbacks.on_revoked(sender, request, expired=expired)
 
-    def retry(sender: Any = None, request: Any = None, einfo: Any = None, **_: Any) -> None:
-        if einfo is None:  # a real retry has it
-            callbacks.on_cancelled(sender, request)
-
     def discarded(sender: Any = None, message: Any = None, name: str | None = None, exc: Any = None, **_: Any) -> None:
         if hasattr(sender, "app") and isinstance(getattr(message, "headers", None), dict):
             callbacks.on_discarded(sender.app, message, exc, unknown_task=name)
@@ -85,7 +78,6 @@ def connect(callbacks: Callbacks) -> None:
         (signals.task_received, received),
         (signals.task_failure, failure),
         (signals.task_revoked, revoked),
-        (signals.task_retry, retry),
         (signals.task_unknown, discarded),
         (signals.task_rejected, discarded),
     ):

@@ -17,6 +17,7 @@
 /celery/apps/<app>/porter                DistributedLock of the worker that sends waiting tasks; the others stand by in its queue
 /celery/apps/<app>/outbox-<digest>       DistributedLock of the worker that sends the pending calls of a project
 /celery/apps/<app>/lost                  the records of the runs that were lost with their worker (`lost/`)
+/celery/apps/<app>/lost/<token>/lock     DistributedLock of the worker that announces one of them
 /celery/dismissed                        DistributedValue, lost tasks without a record (`watching/monitoring/losses.py`)
 /celery/outbox                           the pending calls that dispatchers have to send
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
@@ -75,7 +76,7 @@ _TASK_PATH = re.compile(
 _TASK_PREFIX = re.compile(r"/celery/(?:singleton|limited)/[^/]+/")
 _SHARED_RATE_PATH = re.compile(r"(.*)/celery/shared/([^/]+)/([^/]+)/rate")
 _INTERNAL_PATH = re.compile(
-    r".*/celery/(apps/[^/]+/(porter|outbox-[0-9a-f]{12}|called/[^/]+/lock|(refused|waiting-[0-9a-f]{12})/lock)|workflows/[^/]+/.+)"
+    r".*/celery/(apps/[^/]+/(porter|outbox-[0-9a-f]{12}|(called|lost)/[^/]+/lock|(refused|waiting-[0-9a-f]{12})/lock)|workflows/[^/]+/.+)"
 )
 
 

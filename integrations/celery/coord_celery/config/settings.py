@@ -97,6 +97,10 @@ _EXAMPLE_URL = "coord://127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403/"
 hide_setting("coord_url")
 
 
+#: These transports of kombu remove a message from its queue when a worker fetches it.
+_DRIVERS_WITHOUT_ACKS = frozenset({"consul", "etcd", "filesystem", "mongodb", "pyro", "sql", "zookeeper"})
+
+
 @dataclass(frozen=True)
 class Settings:
     """The validated settings.
@@ -113,6 +117,8 @@ class Settings:
     visibility_timeout_s: float = field(default=VISIBILITY_TIMEOUT_S, compare=False)
     #: Whether workers get their messages from RabbitMQ.
     uses_rabbitmq: bool = field(default=False, compare=False)
+    #: Whether the broker delivers the unacknowledged messages of a dead worker again.
+    redelivers: bool = field(default=True, compare=False)
     #: `coord_events_topic`; "" if events are not recorded.  `events/settings.py` validates it.
     events_topic: str = field(default="", compare=False)
     #: The period of the lease on a worker's messages in Redis; None if `coord_redeliver_after` turns it off.
@@ -167,6 +173,7 @@ class Settings:
             project=Project.of(app),
             visibility_timeout_s=_visibility_timeout_s(app.conf),
             uses_rabbitmq=_uses_rabbitmq(app),
+            redelivers=_redelivers(app),
             events_topic=str(app.conf.get("coord_events_topic") or ""),
             redeliver_after_s=_redeliver_after_s(app.conf, ttl_s=ttl_ms / 1000),
             leases_plain_tasks=bool(app.conf.get("coord_redeliver_after")),
@@ -294,11 +301,22 @@ def _kills_programs(conf: Any) -> bool:
     return switch(conf, "coord_kill_programs") is not False and sys.platform == "linux"
 
 
-def _uses_rabbitmq(app: Celery) -> bool:
+def _driver(app: Celery) -> str:
     try:
-        return driver_of(app.connection_for_read()) == "amqp"
-    except ImportError:  # another broker's library is missing, and not needed to inspect the cluster
-        return False
+        return driver_of(app.connection_for_read())
+    except ImportError:  # the broker's library is missing, and not needed to inspect the cluster
+        return ""
+
+
+def _uses_rabbitmq(app: Celery) -> bool:
+    return _driver(app) == "amqp"
+
+
+def _redelivers(app: Celery) -> bool:
+    driver = _driver(app)
+    if driver == "redis":
+        return bool((app.conf.get("broker_transport_options") or {}).get("ack_emulation", True))
+    return driver not in _DRIVERS_WITHOUT_ACKS
 
 
 def _visibility_timeout_s(conf: Any) -> float:

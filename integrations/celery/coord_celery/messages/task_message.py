@@ -11,6 +11,7 @@ import math
 import time
 import uuid
 import zlib
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -156,6 +157,12 @@ def receive(request: Any) -> None:
     nested_headers = fields.get("headers")
     if isinstance(nested_headers, dict):
         fields["headers"] = nested_headers | own_headers(fields)
+
+
+def content_type_of(fields: Mapping[str, Any]) -> str:
+    """Return the content type of the message whose request has these fields; "" if no worker has received it."""
+    raw_message = (fields.get("properties") or {}).get(_RAW_MESSAGE_PROPERTY)
+    return "" if raw_message is None else str(raw_message[1])
 
 
 class TaskMessage(msgspec.Struct, array_like=True, frozen=True):

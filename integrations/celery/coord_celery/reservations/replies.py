@@ -17,12 +17,13 @@ from typing import Any
 from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
 
-from celery import Task
+from celery import Task, states
 from celery.app.task import Context
 from celery.backends.rpc import RPCBackend
 
 from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster.paths import replies_path
+from coord_core import Client
 
 logger = logging.getLogger("coord.celery")
 
@@ -128,6 +129,24 @@ def answered_queue(task: Task, request: Any) -> str | None:
         return None
     reply_to: str | None = request.reply_to
     return reply_to
+
+
+def forward_loss(client: Client, backend: Any, task_id: str, error: Exception, reply_to: str | None) -> None:
+    """Like `forward`, for a task that was lost with its worker.  Raises the errors of the broker and the cluster.
+
+    The key has long been free, so no caller changes the subscriptions.  They are deleted last, for the sake of a second attempt.
+    """
+    value = client.value(replies_path(task_id))
+    stored = value.get()
+    if stored is None:
+        return
+    for entry in stored.value.decode().split()[:QUEUES_MAX]:
+        queue, _, own_id = map(unquote, entry.partition(","))
+        if own_id or queue != reply_to:
+            backend.store_result(own_id or task_id, error, states.FAILURE, request=Context(id=own_id or task_id, reply_to=queue))
+        if own_id and own_id != task_id:
+            forward_loss(client, backend, own_id, error, reply_to=queue)
+    value.delete(expected=stored.version)
 
 
 def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | None) -> None:

@@ -23,6 +23,7 @@ from coord_celery.cluster.paths import WORKFLOW_TASK, is_spare, task_ids_of
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.config.project import Project
 from coord_celery.errors import CoordUnavailable, KeyArgumentError, LockLost, SingletonConflict
+from coord_celery.lost.will import will_of
 from coord_celery.messages.copies import is_delivered_again, is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
 from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
@@ -64,6 +65,7 @@ from coord_celery.waiting import parking
 from coord_core import Owner, errors
 from coord_core.client.jobs import NO_OWNER, Jobs
 from coord_core.protocol.jobs import JOBS_WAITING_MAX, LOCK, RATE, AcquireAll, Blocked, Need, Wait
+from coord_core.protocol.lost_runs import Will
 
 logger = logging.getLogger("coord.celery")
 _throttled_log = ThrottledLog()
@@ -490,7 +492,15 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
         wait=wait,
         sleep_ms_max=sleep_ms_max,
         called=() if run.call_time is None else run.call_time.moments,
+        will=_will_of(run),
     )
+
+
+def _will_of(run: Run) -> Will | None:
+    """The cluster keeps a will only while its run holds a lock or a permit."""
+    if run.takes_lock:
+        run.will = will_of(run.task, run.request, run.key)
+    return run.will
 
 
 def _owner_of(run: Run) -> Owner:

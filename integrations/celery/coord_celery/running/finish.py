@@ -193,6 +193,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     will_be_redelivered = _will_be_redelivered(run, state)
     is_finished = not (will_be_redelivered or run.outcome.comes_again)
     run.ended_with = run.token
+    run.has_succeeded = run.has_started and state == states.SUCCESS
 
     id_to_record = None
     if is_finished and not _may_be_requeued(run, result):
@@ -366,7 +367,9 @@ def _send_release(
     if message_id is not None:
         record = (run_record_path(run.task, message_id), remembered_s(run.task, message_id))
     try:
-        Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, served=served, wait=wait, wait_s=_wait_s(run))
+        Jobs.of(parts[0]).release(
+            parts, quarantine=cooldown, done=record, served=served, succeeded=run.has_succeeded, wait=wait, wait_s=_wait_s(run)
+        )
     except errors.OutcomeUnknown as error:
         reason = run.shown_text(error)
         logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, reason)

@@ -34,6 +34,7 @@ from coord_celery.messages.headers import (
 )
 from coord_celery.messages.task_message import TaskMessage
 from coord_celery.running import results
+from coord_celery.waiting.parking import WAITING
 
 logger = logging.getLogger("coord.celery")
 
@@ -52,6 +53,8 @@ def repeat(task: Task, request: Any, stop: Stop, give_back: Callable[[], object]
     """
     if stop.has_copy:  # a failure would be the result, and call errbacks, although the copy goes on
         return Details(not_run=True, reason=stop.text)
+    if not stop.has_result and results.was_lost(task, request.id) and not may_share_id(request.headers or {}):
+        return _after_result(states.FAILURE)  # this worker was away for so long that another one has failed the task (`lost/`)
     if not _is_repeated(task, request, stop):
         return None
 
@@ -62,7 +65,7 @@ def repeat(task: Task, request: Any, stop: Stop, give_back: Callable[[], object]
     with _as_current(task, request):
         message = _message_of_repeat(task, request)
     if state not in states.READY_STATES:
-        results.store_stopped(task, request, stop.text)
+        results.store_stopped(task, request, stop.text, repeats=message.headers[REPEATS_HEADER])
     try:
         _publish(task, message)
     except Exception as error:  # noqa: BLE001 - each broker has its own
@@ -120,8 +123,12 @@ def _publish(task: Task, message: TaskMessage) -> None:
 
 def _publish_later(task: Task, request: Any, message: TaskMessage, stop: Stop) -> None:
     deadline_s = time.monotonic() + SEND_S_MAX
+    if results.stored_state(task, request.id) == WAITING:  # if this worker dies now, the task is lost and has to fail
+        results.store_stopped(task, request, stop.text, repeats=repeats_of(request.headers))
     while True:
         time.sleep(_PAUSE_S)
+        if results.was_lost(task, request.id) and not may_share_id(request.headers or {}):
+            return
         try:
             _publish(task, message)
         except Exception as error:  # noqa: BLE001 - each broker has its own

@@ -14,11 +14,13 @@ from typing import Any
 from celery import Task, states
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
+from celery.exceptions import SoftTimeLimitExceeded, WorkerLostError
 
 from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster.paths import reservation_path
 from coord_celery.errors import SingletonConflict, SingletonError
-from coord_celery.messages.headers import may_share_id
+from coord_celery.lost.will import is_redelivered_after_loss
+from coord_celery.messages.headers import may_share_id, repeats_of
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.reservation import find_queued
 from coord_celery.running.decide import Action, Outcome, fail, requeue
@@ -47,19 +49,51 @@ def stored_state(task: Task, task_id: str) -> str | None:
         return None
 
 
+def was_lost(task: Task, task_id: str) -> bool:
+    """Whether the task with this id has failed because its worker or its pool process was lost."""
+    return stored_state(task, task_id) == states.FAILURE and isinstance(task.AsyncResult(task_id).result, WorkerLostError)
+
+
 def has_followers(request: Any) -> bool:
     """Whether Celery publishes other tasks when this one has ended."""
     return bool(request.chain or request.callbacks or request.errbacks or request.chord)
 
 
 def store_started(run: Run) -> None:
-    """Store STARTED if Celery would do that."""
+    """Store STARTED if Celery would do that, and over the RETRY of the attempt before.
+
+    If this attempt is lost with its worker, that RETRY would say that another one follows (`lost/`).
+    """
     task = run.task
     request = run.request
-    if not task.tracks_started or run.is_inline:
+    if run.is_inline or not (task.tracks_started or request.retries):
         return
-    if not ignores_result(task, request):
-        task.backend.store_result(request.id, {"pid": os.getpid(), "hostname": request.hostname}, states.STARTED, request=request)
+    if ignores_result(task, request):
+        return
+    info = {"pid": os.getpid(), "hostname": request.hostname, **_attempt_of(request, repeats_of(request.headers))}
+    if task.tracks_started:
+        task.backend.store_result(request.id, info, states.STARTED, request=request)
+    elif is_readable(task.backend) and not is_redelivered_after_loss(task, request):
+        try:
+            task.backend.store_result(request.id, info, states.STARTED, request=request)
+        except SoftTimeLimitExceeded:
+            raise
+        except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
+            logger.warning("Task %s[%s] runs, but its state cannot be set to STARTED: %s", task.name, run.task_id, error)
+
+
+def _attempt_of(request: Any, repeats: int) -> dict[str, int]:
+    """Return the items of a state's info that tell the attempts of a task apart.  The first attempt has none."""
+    counts = {"retries": request.retries, "repeats": repeats}
+    return {name: count for name, count in counts.items() if count}
+
+
+def attempt_in(info: object) -> tuple[int, int]:
+    """Return the retries and the repeats of the attempt that has stored WAITING or STARTED.  Later attempts are greater."""
+    if not isinstance(info, dict):
+        return 0, 0
+    retries, repeats = info.get("retries"), info.get("repeats")
+    return retries if isinstance(retries, int) else 0, repeats if isinstance(repeats, int) else 0
 
 
 def store_waiting(run: Run, outcome: Outcome) -> None:
@@ -72,7 +106,8 @@ def store_waiting(run: Run, outcome: Outcome) -> None:
     if stored_state(task, run.task_id) not in _NOT_RUN_STATES:
         return
 
-    meta = {"key": _awaited_key(run, outcome), "holder_task_id": outcome.other}
+    meta: dict[str, Any] = {"key": _awaited_key(run, outcome), "holder_task_id": outcome.other}
+    meta |= _attempt_of(run.request, repeats_of(run.headers))
     if outcome.reason:
         meta["reason"] = outcome.reason
     try:
@@ -81,12 +116,13 @@ def store_waiting(run: Run, outcome: Outcome) -> None:
         logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, run.task_id, error)
 
 
-def store_stopped(task: Task, request: Any, reason: str) -> None:
-    """Store WAITING for a task that coord has stopped, before it is sent again (`repeats.py`)."""
+def store_stopped(task: Task, request: Any, reason: str, *, repeats: int) -> None:
+    """Store WAITING for a task that coord has stopped.  `repeats`: that of the last message that the broker gets (`repeats.py`)."""
     if ignores_result(task, request):
         return
+    info = {"key": "", "holder_task_id": None, "reason": reason, **_attempt_of(request, repeats)}
     try:
-        task.backend.store_result(request.id, {"key": "", "holder_task_id": None, "reason": reason}, WAITING, request=request)
+        task.backend.store_result(request.id, info, WAITING, request=request)
     except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
         logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, request.id, error)
 

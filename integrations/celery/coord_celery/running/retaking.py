@@ -148,7 +148,7 @@ class _Retaker:
             else:
                 permits.append(HeldPermits(path, needs[path].amount, needs[path].limit, part.grant.token))
         checks_label = run.options.rules.locks and self._may_have_copies()
-        return Jobs(client).retake(Retake(NO_OWNER, tuple(permits), lost, own_lock, checks_label), run.label)
+        return Jobs(client).retake(Retake(NO_OWNER, tuple(permits), lost, own_lock, checks_label, run.will), run.label)
 
     def _may_have_copies(self) -> bool:
         """Whether the broker may have delivered the message again.  Otherwise a holder with the task's id is another message."""

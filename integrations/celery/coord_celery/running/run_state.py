@@ -44,6 +44,7 @@ from coord_core.client.jobs import Jobs, Part
 from coord_core.protocol.base import Moment
 from coord_core.protocol.jobs import PERMITS, RATE, Need
 from coord_core.protocol.locks import LockBroken
+from coord_core.protocol.lost_runs import Will
 
 logger = logging.getLogger("coord.celery")
 
@@ -143,6 +144,10 @@ class Run:
     call_time: CallTime | None = None
     #: If this run finishes, it has served such calls until this moment.
     served: Moment | None = None
+    #: What the cluster keeps of the run if it is lost with its worker (`lost/`).
+    will: Will | None = None
+    #: Whether it has started, and has ended with success.  Its release then ends the report of lost runs with its key.
+    has_succeeded: bool = False
     #: The locks and permits that the run holds.
     held: list[Part] = field(default_factory=list)
     #: The locks and permits of other runs in this thread that an eager call uses.

@@ -17,7 +17,7 @@ from coord_celery.messages.headers import STAND_IN_HEADER
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.stand_in import SilentHolder
 from coord_celery.running.decide import Action, Outcome, fail, requeue, skip
-from coord_celery.running.results import is_queued, is_readable, result_of, stored_state
+from coord_celery.running.results import is_queued, is_readable, result_of, stored_state, was_lost
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
 from coord_core.protocol.locks import LockState
@@ -68,6 +68,8 @@ def _check_last_holder(run: Run, silent: SilentHolder, path: str, lock: LockStat
 
     if holder_state in (states.RETRY, WAITING):
         return None  # a task that a cold shutdown has stopped releases its lock, too.  It has the state RETRY, but no retry
+    if holder_state == states.FAILURE and was_lost(run.task, holder_id):
+        return None
     if holder_state in states.READY_STATES or last_hold is not None:
         return end_as_duplicate(run, holder_id, f"it is a duplicate of task {holder_id}, whose worker seemed to be dead")
     return None

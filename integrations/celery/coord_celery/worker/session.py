@@ -142,9 +142,9 @@ class WorkerSession:
             client.session.on_state_change(lambda *_: self._changed.set())
             session_id = self._session_id
             self._lost_sessions.on_open(client, session_id)
+            self.on_open(client)
             self._client = client
             self._last_logged_error = ("", 0.0)
-            self.on_open(client)
             logger.info("session %d with coord is open: tasks that need a lock can run", session_id)
             is_lost = self._wait_until_session_lost(client)
             self._client = None

@@ -24,6 +24,7 @@ from typing import Any
 from celery import Task
 
 from coord_celery.cluster.link import AppLink, PoolChildConnection, ProcessConnection
+from coord_celery.cluster.paths import lot_path
 from coord_celery.errors import LockLost
 from coord_celery.messages.headers import random_id
 from coord_celery.messages.stamps import WorkflowExecution
@@ -31,6 +32,9 @@ from coord_celery.pool.shared_state import LossPolicy, boottime_ns
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.workflows import pending
 from coord_core import DetachedLease, DistributedLock, Grant, ReadWriteHandle, errors
+from coord_core.client.jobs import NO_OWNER, Jobs, Part
+from coord_core.protocol.jobs import AcquireAll, Blocked
+from coord_core.protocol.lost_runs import Will
 
 logger = logging.getLogger("coord.celery")
 
@@ -72,6 +76,9 @@ class Holding:
         self.has_record = False
         #: Whether the step's message was parked or sent back to the broker.
         self.comes_again = False
+        #: What the cluster keeps if the step is lost with its worker (`lost/`).  A guarded task has a will of its own.
+        self.will: Will | None = None
+        self.has_succeeded = False
         #: Cluster calls that have failed, such as for the record of a successor.  They are repeated when the step ends, and it
         #: keeps its own record until all have succeeded.
         self.deferred: deque[Callable[[], object]] = deque()
@@ -82,6 +89,7 @@ class Holding:
         #: When the step is stopped unless its lease is extended, on the clock `boottime_ns`.  0: it has no lease.
         self.stop_at_ns = 0
         self._link: AppLink = task.app.coord_link
+        self._lot = lot_path(task.app.main)
         self._receipt, self._outer = receipt, current.holding
         self._lease_name = random_id()
         self._published = 0
@@ -166,7 +174,7 @@ class Holding:
             self._release()
 
     def _enter(self, wait_s: float, *, renews: bool) -> None:
-        if not self._lock_step(wait_s):
+        if not (self._lock_with_will() or self._lock_step(wait_s)):
             raise StepIsRunning
         client = self._link.client()
         self.has_record = pending.has_record(client, self.execution, self.step_id)
@@ -230,6 +238,25 @@ class Holding:
 
     def _counts_as_running(self) -> bool:
         return self._own is not None and self._own.is_held_locally()
+
+    def _lock_with_will(self) -> bool:
+        """Take the step's lock if it is free."""
+        if self.will is None:
+            return False
+        path = pending.lock_path(self.execution, self.step_id)
+        job = AcquireAll(path=self._lot, key=path, id=self.step_id, owner=NO_OWNER, needs=(), own_lock=path, will=self.will)
+        answer = Jobs(self._link.client()).acquire(job, self.task_id)
+        if isinstance(answer, Blocked):
+            return False
+        self._own = answer.parts[0].grant
+        self._releases.callback(self._release_part, answer.parts[0])
+        return True
+
+    def _release_part(self, part: Part) -> None:
+        with contextlib.suppress(errors.LostError):  # it has ended with the worker's session
+            Jobs.of(part).release(
+                [part], succeeded=self.has_succeeded, wait=True, wait_s=self._link.settings.cluster.timeout_ms / 1000
+            )
 
     def _lock_step(self, wait_s: float) -> bool:
         lock = pending.step_lock(self._link.client(), self.execution, self.step_id, self.task_id)

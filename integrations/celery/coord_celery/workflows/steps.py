@@ -9,6 +9,7 @@ A worker's main process ends the steps that no tracer ends: revoked, expired and
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -22,6 +23,7 @@ from coord_celery.adapter.tracer import Tracer, attach, error_of, has_succeeded,
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
+from coord_celery.lost.will import will_of
 from coord_celery.messages.stamps import (
     CALL_STAMP,
     CHORD_UNLOCK,
@@ -91,6 +93,8 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
     receipt = stamp_in(request, RECEIPT_STAMP)
     holding = Holding(task, execution, str(uuid), step_id, receipt)
     holding.on_late_end = partial(calls.end, task.app, execution)
+    if not isinstance(task, GuardedTask):
+        holding.will = will_of(task, Context(request, id=uuid, args=args, kwargs=kwargs), execution.path)
     try:
         substitute_if_refused = _admit_step(task, holding, request)
         if not isinstance(task, GuardedTask):
@@ -231,6 +235,7 @@ def on_ended(task: Task, task_id: str, state: str | None, retval: Any) -> None:
     holding = current.holding
     if holding is None or holding.task_id != str(task_id):
         return
+    holding.has_succeeded = state == states.SUCCESS
     run = runner.current(task) if isinstance(task, GuardedTask) else None
     is_sent_back = run is not None and run.outcome.comes_again
     is_rejected = state == states.REJECTED and getattr(retval, "requeue", False) and task.acks_late
@@ -264,6 +269,21 @@ def on_killed(request: Any, error: Any) -> None:
         failures.after_failure(task.backend, request.request_dict.get("chain"), error)
         failures.after_member(task.backend, request.chord)
     _end_step(task.app, request.request_dict)
+
+
+def on_lost(app: Celery, backend: Any, request: Context, error: Exception, *, stores_result: bool) -> None:
+    """Another worker was lost while it ran this task.  If that is a step, pass its failure on to the workflow's call.
+
+    The execution keeps its lock for `hold`: a step whose worker is only cut off may rely on that (`holding.py`).
+    """
+    stamp = stamp_in(vars(request))
+    if not stamp:
+        return
+    failures.after_failure(backend, request.chain, error)
+    failures.after_member(backend, request.chord)
+    if not stores_result:
+        with suppress(ValueError):  # the stamp is damaged
+            calls.after_ignored_result(app, WorkflowExecution.parse(stamp), str(request.id), error)
 
 
 def on_killed_after_success(request: Any) -> None:
