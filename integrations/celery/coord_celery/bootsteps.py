@@ -23,7 +23,7 @@ from coord_celery.adapter.pools import Pool, is_forked, is_solo, pool_of, slots_
 from coord_celery.adapter.releases import check_worker
 from coord_celery.adapter.request import runs_tasks
 from coord_celery.adapter.revoking import wrap_received_commands
-from coord_celery.adapter.steps import FORKING_STEPS, insert_first
+from coord_celery.adapter.steps import FORKING_STEPS, insert_first, sends_task_events
 from coord_celery.cluster.link import AppLink
 from coord_celery.config.setting_names import real_name
 from coord_celery.config.settings import Settings
@@ -113,7 +113,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self.membership = Membership(worker.app.main, self.worker_info)
         self._reporter = Reporter(session, self.membership, self.activity, batch, ConfigurationReport(worker, self.worker_info))
         returning = self._returning = Returning(worker.app.main, settings)
-        self._announcer = Announcer(worker.app, session.client, lambda: returning.others_back_s)
+        self._announcer = Announcer(worker.app, session.client, lambda: returning.others_back_s, lambda: sends_task_events(worker))
         session.on_open = self._on_session_open
         if self._shared_state is not None:
             assert self._stopped_tasks is not None

@@ -10,6 +10,7 @@ from celery import Celery, chain, states
 from celery.exceptions import Ignore, WorkerLostError
 from coord_celery import init_app, limited_task, singleton_task
 from coord_celery.cluster.paths import lost_path, lot_path
+from coord_celery.events.records import decode
 from coord_celery.lost import announcer, failing
 from coord_celery.lost.announcer import Announcer
 from coord_celery.lost.cancelled import error_of_cancelled
@@ -115,6 +116,20 @@ def test_lost_tasks_fail_once_with_their_errbacks_and_chains(scene):
     assert isinstance(last.result, WorkerLostError)
     assert sorted(scene.errors) == sorted((result.id, WorkerLostError, [7]) for result in results)
     assert (scene.runs.due().total, scene.runs.reported().total) == (0, 3)
+
+
+def test_event_is_recorded_once_for_each_task_that_fails_and_sends_events(scene):
+    scene.app.conf.coord_events_topic = "/celery/events"
+    result = scene.run()
+    scene.run(scene.declare("late", acks_late=True))
+    scene.run(scene.declare("silent", send_events=False))
+    scene.lose()
+    scene.announce()
+    scene.announce()
+    [event] = map(decode, scene.app.coord_link.client().topic("/celery/events").read(limit=10))
+    assert (event["type"], event["uuid"], event["name"], event["hostname"]) == ("task-failed", result.id, "sync", "celery@web1")
+    assert event["exception"].startswith("WorkerLostError('the worker celery@web1 was lost")
+    assert {read_summary(run.will).task for run in scene.runs.reported().runs} == {"sync", "silent"}
 
 
 def test_only_a_state_of_the_lost_attempt_is_replaced(scene):

@@ -34,3 +34,11 @@ def control_step(consumer: Any) -> Any:
 
 def _step_of(parent: Any, name: str) -> Any:
     return parent.blueprint[name.replace(":", ".")]
+
+
+def sends_task_events(worker: Any) -> bool:
+    """Return whether the worker sends task events to the broker: because of `-E`, or because a monitor has switched them on."""
+    dispatcher = getattr(worker.consumer, "event_dispatcher", None)
+    if dispatcher is None:  # the consumer has not connected yet
+        return bool(worker.task_events)
+    return not dispatcher.groups or "task" in dispatcher.groups

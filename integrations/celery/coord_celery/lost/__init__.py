@@ -7,7 +7,7 @@ The way of one lost run:
     its worker     3. withdraws the will if it is back with a new session, because it handles its own tasks (`returning.py`)
     any worker     4. takes the run's lock, and verifies its will (`announcer.py`)
                    5. fails the task as Celery would, unless it has an outcome or goes on elsewhere (`failing.py`)
-                   6. tells the cluster that the run is announced
+                   6. publishes `task-failed` (`events/losses.py`), and tells the cluster that the run is announced
 
     note.py        the parts of a will
     followers.py   the chord, the chain and the errbacks in a note

@@ -21,6 +21,7 @@ from celery import Celery
 
 from coord_celery.cluster.paths import lost_path
 from coord_celery.config.project import Project
+from coord_celery.events.losses import loss_event, record_loss, send_loss
 from coord_celery.lost import failing
 from coord_celery.lost.failing import Loss
 from coord_celery.lost.note import Note, SignedNote, decode, read_summary, signed_values
@@ -62,8 +63,18 @@ class _Attempts:
 class Announcer:
     """Announces lost runs while the worker has a session."""
 
-    def __init__(self, app: Celery, get_client: Callable[[], Client], not_before_s: Callable[[], float]) -> None:
-        """`not_before_s`: returns the time (`time.monotonic`) before which nothing may be announced."""
+    def __init__(
+        self,
+        app: Celery,
+        get_client: Callable[[], Client],
+        not_before_s: Callable[[], float],
+        has_monitors: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`not_before_s`: returns the time (`time.monotonic`) before which nothing may be announced.
+
+        `has_monitors`: returns whether this worker sends task events to the broker.
+        """
+        self._has_monitors = has_monitors
         self._app = app
         self._get_client = get_client
         self._not_before_s = not_before_s
@@ -221,8 +232,29 @@ class Announcer:
             logger.warning(
                 "Task %s[%s] is left to the broker, which delivers it again: %s", summary.task, summary.task_id, loss.error
             )
-        elif not attempts.has_failed_task:
+            runs.settle(withdrawn=[loss.run.token])  # it is not lost, and its message may end without another run
+            return
+
+        if not attempts.has_failed_task:
             failing.fail(self._app, client, backend, loss)
             attempts.has_failed_task = True
             logger.error("Task %s[%s] has failed: %s", summary.task, summary.task_id, loss.error)
+        self._publish_event(client, loss)
         runs.settle(announced=[loss.run.token])
+
+    def _publish_event(self, client: Client, loss: Loss) -> None:
+        """Raises the errors of the cluster.  Events at the broker can be lost, as always in Celery."""
+        run, note, summary = loss.run, loss.note, loss.summary
+        if note.task in self._app.tasks and not self._app.tasks[note.task].send_events:
+            return
+        ended = time.time() - run.ago_ms / 1000
+        event = loss_event(
+            note.task_id, note.task, worker=summary.worker, error=loss.error, at=ended, session=run.session, retries=summary.retries
+        )
+        record_loss(self._app, client, event)
+        if not self._has_monitors():
+            return
+        try:
+            send_loss(self._app, event)
+        except Exception as error:  # noqa: BLE001 - each broker has its own, whose texts may have a password
+            logger.warning("Monitors at the broker get no event for the lost task %s: %s", summary.task_id, type(error).__name__)

@@ -37,6 +37,11 @@ class Loss:
     #: Whether a worker has failed the task.
     is_announced: bool
 
+    @property
+    def is_redelivered(self) -> bool:
+        """A worker announces a run with `acks_late` only if its message has expired."""
+        return self.summary.is_redelivered and not self.is_announced
+
 
 @dataclass(frozen=True, slots=True)
 class Losses:
@@ -54,7 +59,7 @@ async def read_losses(client: AsyncClient, namespace: str) -> Losses:
         runs, total = await _read_records(_lost_runs(client, namespace))
     except errors.UnsupportedVersion:  # the cluster is being upgraded, and has no records yet
         runs, total = [], 0
-    records = {loss.summary.task_id: loss for loss in map(_loss_of, runs)}
+    records = {run.will.id: _loss_of(run) for run in runs}
     dismissed = _ids_in(await client.value(namespace + DISMISSED_PATH).get())
     return Losses(records, unread=max(0, total - len(runs)), dismissed=frozenset(dismissed))
 
@@ -92,12 +97,7 @@ def _loss_of(run: LostRun) -> Loss:
     summary = read_summary(run.will)
     if summary is None:
         summary = Summary(task="", task_id=run.will.id, key="", worker=run.owner.host.partition(" ")[0], project="")
-
-    # Cluster time stands still in an outage, which moves the first of these times.  The worker's clock may be ahead.
-    at = time.time() - run.ago_ms / 1000
-    if summary.started > 0:
-        at = min(at, summary.started + run.ran_ms / 1000)
-    return Loss(run.token, summary, at, run.is_announced)
+    return Loss(run.token, summary, time.time() - run.ago_ms / 1000, run.is_announced)
 
 
 def _ids_in(value: Versioned | None) -> list[str]:

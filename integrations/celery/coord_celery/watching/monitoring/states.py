@@ -183,7 +183,7 @@ def _set_from_holding(task: TaskInfo, holding: Holding, snapshot: Snapshot) -> N
 
 def _set_from_loss(task: TaskInfo, loss: Loss) -> None:
     summary = loss.summary
-    if summary.is_redelivered:
+    if loss.is_redelivered:
         _set_state(task, State.QUEUED, loss.at, REDELIVERED)
     else:
         _set_state(task, State.LOST, loss.at, "it does not run again")
