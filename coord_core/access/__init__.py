@@ -6,6 +6,7 @@
 - `entries`: what a name with its access tokens may have.
 - `identity`: which node or client a certificate names.
 - `approvals`: new nodes that an administrator has approved.
+- `logouts`: where consoles record the logins that have ended.
 """
 
 from collections.abc import Callable

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, get_args
 import msgspec
 
 from coord_core.access import Rights, Role, admin_advice, covering
+from coord_core.access.logouts import LOGOUTS_BYTES_MAX, logouts_path
 from coord_core.protocol import (
     commands,
     elections,
@@ -151,6 +152,8 @@ def refusal(rights: Rights, request: Request) -> Failed | None:
         covers_all = rights.cover(request.path) if paths is None else all(map(rights.cover, paths_of(request)))  # type: ignore[union-attr]
         if covers_all:
             return None
+    if _uses_own_logouts(rights, request):
+        return None
     role = role_for(request)
     foreign = [path for path in paths_of(request) if rights.role < role or not rights.cover(path)]
     if rights.role >= role and not foreign:
@@ -158,6 +161,17 @@ def refusal(rights: Rights, request: Request) -> Failed | None:
     if (clusters := next((path for path in foreign if not _is_client_path(path)), None)) is not None:
         return denied(rights, kind.__name__, Role.ADMIN, f" for all namespaces, because {quoted(clusters)} belongs to the cluster")
     return denied(rights, kind.__name__, role, f" for {quoted(foreign[0])}" if foreign else "")
+
+
+def _uses_own_logouts(rights: Rights, request: Request) -> bool:
+    """Return whether a request only reads or writes the list of logouts of its own access token."""
+    if rights.role < Role.READ:
+        return False
+    path = logouts_path(rights.name, rights.role)
+    if type(request) is values.ValueSet:
+        is_plain = request == values.ValueSet(path, request.value, request.ttl_ms, request.expected)
+        return is_plain and len(request.value) <= LOGOUTS_BYTES_MAX
+    return request == values.ValueGet(path)
 
 
 def narrowed(rights: Rights, query: Query) -> Query:

@@ -5,6 +5,7 @@ may see and do, and keeps all state: several consoles can run, and each can answ
 
 - `app`: puts the parts together.  `serving`: runs it until SIGTERM.
 - `certificate`: its certificate for HTTPS.
+- `login`: the visitor's cookie.  `logouts`: the logins that have ended.
 - `clients`: a client of the cluster for each access token.
 - `pages`: the pages.  `plugins`: extensions by integrations, such as the pages about Celery's tasks.
 - `search`, `search_names`, `search_filter`: the search.

@@ -18,6 +18,7 @@ from coord_core.console.airflow import Airflow
 from coord_core.console.answers import Answers
 from coord_core.console.clients import Clients
 from coord_core.console.login import CookieCipher
+from coord_core.console.logouts import Logouts
 from coord_core.console.plugins import Plugins
 from coord_core.console.protection import Protection
 from coord_core.console.rendering import ASSETS, ASSETS_VERSION, add_templates
@@ -57,6 +58,7 @@ def create_app(
         yield
         for task in app.state.background_tasks:
             task.cancel()
+        app.state.logouts.close()
         await answers.close()
         await clients.close()
 
@@ -90,6 +92,7 @@ def create_app(
     app.state.searches = Searches(plugins)
     app.state.submissions = Submissions()
     app.state.cipher = CookieCipher.read(secret_file)
+    app.state.logouts = Logouts(clients, is_shared=secret_file is not None)
     app.state.audit_topic = audit_topic
     app.state.plugins = plugins
     # The asyncio tasks of actions that are still running.

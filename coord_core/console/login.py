@@ -1,8 +1,8 @@
 """Browser login: a visitor enters an access token once, and gets a cookie.
 
-The cookie has the token, encrypted with a key that only the consoles know.  So consoles keep no list of logins, and any console
-with the same key accepts the cookie.  Without a key file, each console makes its own key when it starts, and visitors log in again
-then.
+The cookie has the token, encrypted with a key that only the consoles know.  So consoles keep no list of logins, only of those
+that have ended (`logouts`), and any console with the same key accepts the cookie.  Without a key file, each console makes its own
+key when it starts, and visitors log in again then.
 
 Browsers send a cookie to all ports of a host, and to all paths below its own.  So the name of the cookie depends on the port and
 the root path at which the visitor sees the console.
@@ -10,6 +10,7 @@ the root path at which the visitor sees the console.
 Scripts cannot read the cookie, and browsers send it only with requests that the console's own pages cause.
 """
 
+import asyncio
 import base64
 import hashlib
 import re
@@ -18,6 +19,7 @@ from http import HTTPStatus
 from pathlib import Path, PurePosixPath
 from urllib.parse import parse_qsl
 
+import msgspec
 from cryptography.fernet import Fernet, InvalidToken
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
@@ -25,20 +27,19 @@ from starlette.routing import Route
 
 from coord_core.client.url import parse_url
 from coord_core.console.clients import Clients
+from coord_core.console.logouts import LOGIN_S, Login, Logouts
 from coord_core.console.rendering import link, render
 from coord_core.errors import AuthenticationFailed, Busy, InvalidConfig, InvalidUrl
 
 #: The prefix of the cookie names.
 COOKIE = "coord_console"
-#: Lifetime of the cookie.  After it, visitors log in again.
-COOKIE_MAX_AGE_S = 12 * 3600
 #: Maximum size of a form.
 FORM_BYTES_MAX = 64 * 1024
 _KEY_BYTES_MIN = 32
 
 
 class CookieCipher:
-    """Encrypts and decrypts access tokens for cookies."""
+    """Encrypts and decrypts logins for cookies."""
 
     def __init__(self, secret: bytes | None = None) -> None:
         """`secret`: shared by all consoles that must accept each other's cookies.  None: use a random key."""
@@ -64,30 +65,30 @@ class CookieCipher:
             raise InvalidConfig(problem, faults=[problem])
         return cls(secret)
 
-    def encrypt(self, token: str) -> str:
-        return self._fernet.encrypt(token.encode()).decode()
+    def encrypt(self, login: Login) -> str:
+        return self._fernet.encrypt(msgspec.json.encode(login)).decode()
 
-    def decrypt(self, cookie: str) -> str:
-        """Return the access token; empty if the cookie is too old, or from a console with another key."""
+    def decrypt(self, cookie: str) -> Login | None:
+        """Return None if the cookie is too old, or from a console with another key."""
         try:
-            return self._fernet.decrypt(cookie, COOKIE_MAX_AGE_S).decode()
-        except InvalidToken, ValueError:
-            return ""
+            return msgspec.json.decode(self._fernet.decrypt(cookie, LOGIN_S), type=Login)
+        except InvalidToken, ValueError, msgspec.MsgspecError:
+            return None
 
 
-def token_of(request: Request) -> str:
-    """Return the access token with which a visitor has logged in; empty if there is none.
+def login_of(request: Request) -> Login | None:
+    """Return a visitor's login, which may have ended.
 
     The login at this address takes precedence over one at another console with the same key.
     """
-    logins = _tokens_by_cookie(request)
-    return logins.get(cookie_name(request)) or next(iter(logins.values()), "")
+    logins = _logins_by_cookie(request)
+    return logins.get(cookie_name(request)) or next(iter(logins.values()), None)
 
 
-def _tokens_by_cookie(request: Request) -> dict[str, str]:
-    """Return the access tokens in all cookies that this console can decrypt, by the name of the cookie."""
+def _logins_by_cookie(request: Request) -> dict[str, Login]:
+    """Return the logins in all cookies that this console can decrypt, by the name of the cookie."""
     cipher: CookieCipher = request.app.state.cipher
-    return {name: token for name, value in request.cookies.items() if name.startswith(COOKIE) and (token := cipher.decrypt(value))}
+    return {name: login for name, value in request.cookies.items() if name.startswith(COOKIE) and (login := cipher.decrypt(value))}
 
 
 def cookie_name(request: Request, prefix: str = COOKIE) -> str:
@@ -106,8 +107,11 @@ async def form_of(request: Request) -> dict[str, str]:
 
 
 async def _show_login_form(request: Request) -> Response:
-    was_refused = "refused" in request.query_params
-    message = "Your login has ended, or the cluster does not accept your token any more." if was_refused else ""
+    message = ""
+    if "refused" in request.query_params:
+        message = "Your login has ended, or the cluster does not accept your token any more."
+    elif "unshared" in request.query_params:
+        message = "Your login has ended at this console. It tells the other consoles as soon as the cluster answers."
     return _login_page(request, message, request.query_params.get("next", "/"))
 
 
@@ -130,8 +134,8 @@ async def _log_in(request: Request) -> Response:
     response = RedirectResponse(link(safe_redirect_path(following), root_path), HTTPStatus.SEE_OTHER)
     response.set_cookie(
         cookie_name(request),
-        cipher.encrypt(token),
-        max_age=COOKIE_MAX_AGE_S,
+        cipher.encrypt(request.app.state.logouts.new_login(token)),
+        max_age=LOGIN_S,
         path=link("", root_path) or "/",
         secure=request.url.scheme == "https",
         httponly=True,
@@ -142,11 +146,14 @@ async def _log_in(request: Request) -> Response:
 
 async def _log_out(request: Request) -> Response:
     root_path = request.scope.get("root_path", "")
-    response = RedirectResponse(link("/login", root_path), HTTPStatus.SEE_OTHER)
+    logouts: Logouts = request.app.state.logouts
+    logins = _logins_by_cookie(request)
+    is_known_to_all = all(await asyncio.gather(*map(logouts.end, logins.values())))
+    response = RedirectResponse(link("/login", root_path, unshared="" if is_known_to_all else "1"), HTTPStatus.SEE_OTHER)
     # Delete every login cookie that this console accepts, or a remaining one would log the browser in again.  Requests do not
     # include a cookie's path, so delete each cookie for all parent paths.
     own_path = PurePosixPath(link("/", root_path))
-    for name in dict.fromkeys([cookie_name(request), *_tokens_by_cookie(request)]):
+    for name in dict.fromkeys([cookie_name(request), *logins]):
         for path in (own_path, *own_path.parents):
             response.delete_cookie(name, path=str(path), httponly=True, samesite="strict")
     return response

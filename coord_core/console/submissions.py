@@ -22,11 +22,11 @@ from typing import Any, Literal
 import msgspec
 
 from coord_core.client.for_plugins import AsyncClient
-from coord_core.console.login import COOKIE_MAX_AGE_S
+from coord_core.console.logouts import LOGIN_S
 from coord_core.errors import CoordError, OutcomeUnknown, RetryableError
 
 #: How long a console follows an action, and how long the cluster keeps a receipt: as long as a login lasts.
-FOLLOW_S = COOKIE_MAX_AGE_S
+FOLLOW_S = LOGIN_S
 #: Maximum time to wait for a receipt from the cluster.
 READ_TIMEOUT_S = 1.5
 #: Maximum number of attempts that a console remembers.

@@ -23,14 +23,13 @@ from coord_core.access import Role, covering
 from coord_core.client.for_plugins import AsyncClient
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S, FRESH_S, Answers, Outdated
 from coord_core.console.clients import Clients, refusal_in
-from coord_core.console.login import token_of
+from coord_core.console.login import login_of
 from coord_core.console.menu import Menu, find_unused, menu_of
 from coord_core.console.plugins import Plugins
 from coord_core.console.receipts import Notice, forget_outcomes, notice_keys, read_notices
 from coord_core.console.rendering import link, render
 from coord_core.errors import (
     AuthenticationFailed,
-    Busy,
     CoordError,
     NotFound,
     OutcomeUnknown,
@@ -238,12 +237,15 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]], *, is_cached: 
     async def endpoint(request: Request) -> Response:
         """Respond with a page that was just rendered for the same access token, or with a new one."""
         clients: Clients = request.app.state.clients
-        token = token_of(request)
+        login = login_of(request)
+        token = "" if login is None else login.token
         try:
             visit = Visit(request, await clients.of(token), token)
+            if login is not None:
+                await request.app.state.logouts.check(visit, login)
         except AuthenticationFailed as error:
             return _redirect_to_login(request, error, had_token=bool(token))
-        except Busy as error:
+        except RetryableError as error:
             return PlainTextResponse(f"{error}\n", HTTPStatus.SERVICE_UNAVAILABLE)
 
         async def answer(notices: Sequence[Notice] = ()) -> Response:

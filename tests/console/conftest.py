@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from coord_core.console import actions, answers, clients, submissions, visit
+from coord_core.console import actions, answers, clients, logouts, proposals, submissions, visit
 from coord_core.console.api import leases, storing
 from coord_core.console.app import create_app
 from coord_core.console.pages import cluster as first_page
@@ -15,6 +15,8 @@ from tests.support.servers import TIMEOUT_S, Nodes
 #: The timeouts after which the console reports that the cluster does not answer.
 _TIMEOUTS = {
     actions: ("ACTION_TIMEOUT_S", "AUDIT_TIMEOUT_S", "CLAIM_TIMEOUT_S"),
+    logouts: ("CHECK_TIMEOUT_S", "SHARE_TIMEOUT_S"),
+    proposals: ("STATUS_TIMEOUT_S",),
     submissions: ("READ_TIMEOUT_S",),
     answers: ("REFRESH_TIMEOUT_S",),
     clients: ("CHECK_TIMEOUT_S",),
@@ -62,5 +64,8 @@ async def open_console(nodes: Nodes) -> AsyncIterator[Callable[..., Browser]]:
 
     yield start
     for app in apps:
+        app.state.logouts.close()
+        for task in app.state.background_tasks:
+            task.cancel()
         await app.state.answers.close()
         await app.state.clients.close()
