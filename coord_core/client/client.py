@@ -37,7 +37,7 @@ from coord_core.client.token import refuse_pickling
 from coord_core.client.url import ClientUrl, hides_url
 from coord_core.client.view import SessionView
 from coord_core.errors import InvalidRequest, OutcomeUnknown, SessionClosed, Superseded
-from coord_core.health.report import ClusterReport, is_tunnelled
+from coord_core.health.report import ClusterReport, is_tunnelled, successors
 from coord_core.protocol.administration import Administration, TransferLeadership
 from coord_core.protocol.commands import CloseAttachment, HandOff
 from coord_core.protocol.locks import ListCursor
@@ -201,11 +201,10 @@ class AsyncClient(AsyncResourceFactory):
         check_administration(request)
         left = timeout_seconds(timeout)
         report = await self._status_of_single_cluster()
-        if request == TransferLeadership(NodeId(0)) and (leader := report.leader) is not None:
+        if request == TransferLeadership(NodeId(0)) and (able := successors(report)):
             # Choose the new leader here: a request without a target is retried at each new leader, which would transfer the
             # leadership again.
-            others = (each.node_id for each in report.members if each.node_id in leader.voters and each.name != leader.node)
-            request = TransferLeadership(max(others, key=lambda node: leader.matched.get(node, 0), default=NodeId(0)))
+            request = TransferLeadership(able[0].node_id)
         foreign = {node.address for node in report.foreign}
         addresses = [member.client_address for member in report.members if member.client_address not in foreign]
         if is_tunnelled(report):

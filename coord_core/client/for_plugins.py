@@ -47,6 +47,7 @@ from coord_core.client.resources.topic_data import TopicListed as TopicListed
 from coord_core.client.resources.parking import ParkedKeyStatus as ParkedKeyStatus
 from coord_core.client.resources.parking import WaitingPiece as WaitingPiece
 from coord_core.client.operators.listing import LockListing as LockListing
+from coord_core.client.operators.listing import shows_life as shows_life
 
 if TYPE_CHECKING:
     from coord_core.client.blocking.client import Client

@@ -109,17 +109,17 @@ def target_path(visit: Visit) -> str:
     return visit.client.namespace + visit.given("name")
 
 
-async def until_confirmed(request: Callable[[], Awaitable[object]]) -> None:
-    """Send a request that can be repeated, and follow it through an outage of the cluster."""
+async def until_confirmed[T](request: Callable[[], Awaitable[T]]) -> T | None:
+    """Send a request that can be repeated, and follow it through an outage.  Return its result; None if it had to be repeated."""
     with suppress(OutcomeUnknown):
-        await request()
-        return
+        return await request()
     with suppress(NotHolder):  # the former holder has lost it meanwhile
         while True:
             await asyncio.sleep(_RETRY_INTERVAL_S)
             with suppress(RetryableError, OutcomeUnknown):
                 await request()
-                return
+                break
+    return None
 
 
 # --- the form --------------------------------------------------------------------------------------------------------------------

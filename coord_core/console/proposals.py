@@ -1,19 +1,34 @@
 """The core's actions: a function for each that returns its `Proposal`.  To add one, name it in `ACTIONS`."""
 
-from collections.abc import Awaitable, Callable, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 
 from coord_core.access import Role
-from coord_core.client.for_plugins import AsyncDistributedLock, core_of
-from coord_core.console.actions import COMMAND_REASON, Choice, Proposal, operator_route, target_path, visitor_as_owner
+from coord_core.client.for_plugins import AsyncDistributedLock, core_of, shows_life
+from coord_core.console.actions import (
+    COMMAND_REASON,
+    Choice,
+    Proposal,
+    operator_route,
+    target_path,
+    until_confirmed,
+    visitor_as_owner,
+)
 from coord_core.console.pages.sessions import find_session, number
 from coord_core.console.parked import parked_for
-from coord_core.console.visit import Visit
-from coord_core.errors import NotFound, NotHolder, PermissionDenied
+from coord_core.console.visit import STATUS_TIMEOUT_S, Visit
+from coord_core.errors import CoordError, NotFound, NotHolder, OutcomeUnknown, PermissionDenied, Unavailable
 from coord_core.health.explain import owner_in_sentence
+from coord_core.health.report import successors
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
+from coord_core.protocol.elections import Candidate
 from coord_core.text import command_line, plural, show_duration
 from coord_core.types import NodeId
+
+#: Maximum number of candidates that the form of an election offers.
+CANDIDATES_MAX = 100
 
 # --- locks, sessions and elections -----------------------------------------------------------------------------------------------
 
@@ -46,20 +61,41 @@ async def break_lock(visit: Visit) -> Proposal:
     async def act(choices: Mapping[str, str], reason: str) -> str:
         lock = AsyncDistributedLock(core_of(visit.client), name, await visitor_as_owner(visit))
         force = choices.get("when") == "force"
-        await lock.break_(token, reason, force=force)
+        await until_confirmed(lambda: lock.break_(token, reason, force=force))
         if state.holder is None:
             return f"The lock {name} was opened."
         if force:
-            return f"The lock {name} was taken from {who}, which may work until it learns of that."
-        return f"The lock {name} was taken from {who}."
+            return f"The lock {name} was taken from {who}, which may work until it learns of that.{await _closure(lock, token)}"
+        return f"The lock {name} was taken from {who}.{await _closure(lock, token)}"
 
     command = visit.command("coord locks break", name, options={"--token": token, "--reason": COMMAND_REASON})
     button = "Break the lock" if state.holder else "Open the lock"
     times = {"": "When its holder has stopped, or its lease has ended", "force": "At once: its holder does not run any more"}
     when = Choice("when", "When", times, is_optional=True)
+    consequences = [first, following]
+    if state.breaking is not None:
+        consequences.insert(0, f"A break of this lock is waiting for its holder already: “{state.breaking.reason}”.")
     return Proposal(
-        question, (first, following), button, command, back, act, "LockBreak", target_path(visit), (when,) if state.holder else ()
+        question,
+        consequences,
+        button,
+        command,
+        back,
+        act,
+        "LockBreak",
+        target_path(visit),
+        (when,) if state.holder else (),
+        waits_for=f"{who} to stop, or for its lease to end. It holds {name} until then",
     )
+
+
+async def _closure(lock: AsyncDistributedLock, token: int) -> str:
+    """Return a further sentence if a broken lock is not free yet."""
+    with suppress(CoordError):  # the break is complete in any case
+        closure = await lock.closure()
+        if closure is not None and closure.token == token:
+            return f" It stays closed for another {show_duration(closure.left_ms / 1000)}."
+    return ""
 
 
 async def end_session(visit: Visit) -> Proposal:
@@ -70,10 +106,15 @@ async def end_session(visit: Visit) -> Proposal:
     who = "No process" if row.owner is None else owner_in_sentence(row.owner)
     others = f" and {row.attachments - 1} more" if row.attachments > 1 else ""
     ttl = show_duration(max(row.ttl_ms, row.lease_left_ms or 0) / 1000)
-    held = f"The {row.holdings} locks and other things that it holds become free." if row.holdings else "It holds nothing."
+    things = plural(row.holdings, "lock or other thing", "locks and other things")
+    held = f"It loses the {things} that it holds." if row.holdings else "It holds nothing."
 
     async def act(choices: Mapping[str, str], _reason: str) -> str:
-        await visit.client.end_session(wanted, force=choices["when"] == "force")
+        force = choices["when"] == "force"
+        if await until_confirmed(lambda: visit.client.end_session(wanted, force=force)) is False:
+            return f"Session {wanted} had ended already, so nothing was changed."
+        if force:
+            return f"Session {wanted} has ended. Its programs may work until they learn of that."
         return f"Session {wanted} has ended."
 
     return Proposal(
@@ -95,21 +136,24 @@ async def end_session(visit: Visit) -> Proposal:
                 {"": "When its programs have stopped", "force": "At once: its programs do not run any more"},
             ),
         ),
+        waits_for=f"the programs of session {wanted} to stop, or for its lease to end. It keeps what it holds until then",
     )
 
 
 async def transfer_election(visit: Visit) -> Proposal:
     name, epoch = visit.given("name"), number(visit.given("epoch"), "epoch")
     election = visit.client.election(name)
-    leader, waiting = await election.leader(), await election.candidates()
+    leader, waiting = await election.leader(), await election.candidates(CANDIDATES_MAX)
     if leader is None or leader.epoch != epoch:
         raise NotHolder(f"Another candidate leads {name} by now: look at the election again")
     if not waiting:
         raise NotFound(f"Nobody stands by in the election {name}")
 
     async def act(choices: Mapping[str, str], _reason: str) -> str:
-        await election.transfer(int(choices["to"]), epoch=epoch)
-        return f"The leadership of {name} was handed on."
+        await until_confirmed(lambda: election.transfer(int(choices["to"]), epoch=epoch))
+        with suppress(CoordError):  # the transfer is complete in any case
+            return _describe_transfer(name, leader, int(choices["to"]), await election.leader())
+        return f"{owner_in_sentence(leader.owner)} has given up the leadership of {name}."
 
     return Proposal(
         f"Hand on the leadership of {name}?",
@@ -123,8 +167,33 @@ async def transfer_election(visit: Visit) -> Proposal:
         act,
         "ElectionTransfer",
         target_path(visit),
-        (Choice("to", "Next leader", {str(each.candidate): owner_in_sentence(each.owner) for each in waiting}),),
+        (await _choice_of_candidate(visit, waiting),),
+        waits_for=f"{owner_in_sentence(leader.owner)} to stop, or for its lease to end. It leads {name} until then",
     )
+
+
+async def _choice_of_candidate(visit: Visit, waiting: Sequence[Candidate]) -> Choice:
+    driver = core_of(visit.client).driver()
+    signs = await asyncio.gather(*(shows_life(driver, each.session) for each in waiting))
+    live, silent = {}, {}
+    for each, has_sign in zip(waiting, signs, strict=True):
+        if has_sign:
+            live[str(each.candidate)] = owner_in_sentence(each.owner)
+        else:
+            silent[str(each.candidate)] = f"{owner_in_sentence(each.owner)}: no sign of life"
+    warning = "" if live else "No choice is safe: no candidate shows a sign of life. A dead one leads until its lease ends."
+    return Choice("to", "Next leader", live | silent, warning=warning)
+
+
+def _describe_transfer(name: str, former: Candidate, chosen: int, leader: Candidate | None) -> str:
+    if leader is None:
+        return f"Nobody leads {name} now: all candidates have left."
+    who = owner_in_sentence(leader.owner)
+    if leader.candidate == chosen:
+        return f"The leadership of {name} was handed on to {who}."
+    if leader.attachment == former.attachment:
+        return f"{who} leads {name} again: the chosen candidate has not kept the leadership."
+    return f"{who} leads {name} now, and not the chosen candidate."
 
 
 # --- topics and parked work ------------------------------------------------------------------------------------------------------
@@ -149,8 +218,13 @@ async def seek(visit: Visit) -> Proposal:
 
     async def act(choices: Mapping[str, str], _reason: str) -> str:
         to = choices["to"]
-        await topic.seek(group, int(to) if to in skip_one else _SEEK_AGES.get(to, to))
-        return f"The position of {group} in {name} was set."
+        offset = await topic.seek(group, int(to) if to in skip_one else _SEEK_AGES.get(to, to))
+        continues = f"The group {group} continues with message {offset} of {name}"
+        if offset > stuck:
+            return f"{continues}, and skips {plural(offset - stuck, 'message')}."
+        if offset < stuck:
+            return f"{continues}, and gets {plural(stuck - offset, 'message')} again."
+        return f"{continues}, as before."
 
     return Proposal(
         f"Set the position of {group}?",
@@ -177,6 +251,7 @@ async def seek(visit: Visit) -> Proposal:
                     "1d": "Messages from a day ago",
                     "earliest": "The oldest message",
                 },
+                warning="No choice is safe: the group either skips messages, or gets them again.",
             ),
         ),
     )
@@ -188,9 +263,13 @@ async def call_next(visit: Visit) -> Proposal:
     lot = visit.client.parking(name)
 
     async def act(_choices: Mapping[str, str], _reason: str) -> str:
-        if not (await lot.call_next(key)).missing:
+        result = await lot.call_next(key)
+        if not result.missing:
             raise NotFound("There is nothing to skip: no piece of this key was called and has not taken its lock")
-        return f"The called piece of {key} was skipped. The next one, if there is one, gets its turn."
+        skipped = f"{plural(result.missing, 'called piece')} of {key} {'was' if result.missing == 1 else 'were'} skipped."
+        if not result.called:
+            return f"{skipped} No other one was called: none waits, or the lock is taken."
+        return f"{skipped} {plural(result.called, 'other piece was', 'other pieces were')} called."
 
     return Proposal(
         f"Run the next {work}?" if work else f"Run the next piece of {key}?",
@@ -214,8 +293,11 @@ async def drop_piece(visit: Visit) -> Proposal:
     awaited = f"its turn ({work})" if work else key
 
     async def act(_choices: Mapping[str, str], _reason: str) -> str:
-        if not await visit.client.parking(name).unpark(key, piece):
+        was = await visit.client.parking(name).unpark(key, piece)
+        if not was:
             raise NotFound("This piece does not wait any more")
+        if was == "called":
+            return f"{piece} was dropped, but it had been called already, so it may still run."
         return f"{piece} was dropped."
 
     return Proposal(
@@ -234,15 +316,26 @@ async def drop_piece(visit: Visit) -> Proposal:
 
 
 async def transfer_leader(visit: Visit) -> Proposal:
-    health = await visit.health()
-    leader = health.report.leader
-    others = {str(each.node_id): each.name for each in health.report.members if leader is None or each.name != leader.node}
-    if not others or leader is None or leader.engine:
+    report = await visit.client.status(STATUS_TIMEOUT_S)  # a cached one may still show a node that has died
+    leader = report.leader
+    if leader is None:
+        raise Unavailable("No node leads at the moment")
+    if leader.engine or len(report.members) == 1:
         raise NotFound("No other node can take over the leadership by request")
+    others = {str(each.node_id): each.name for each in successors(report)}
+    refusal = "" if others else "No other node can lead now: none is running and up to date. The first page says why."
 
     async def act(choices: Mapping[str, str], _reason: str) -> str:
-        await visit.client.administer(TransferLeadership(NodeId(int(choices["to"]))))
-        return f"The leadership was handed on to {others[choices['to']]}."
+        chosen = others[choices["to"]]
+        try:
+            await visit.client.administer(TransferLeadership(NodeId(int(choices["to"]))))
+        except OutcomeUnknown as error:
+            elected = (await visit.client.status(STATUS_TIMEOUT_S)).elected
+            if elected is None:
+                raise
+            if elected.node != chosen:
+                raise Unavailable(f"{chosen} has not taken over, and {elected.node} leads") from error
+        return f"The leadership was handed on to {chosen}."
 
     return Proposal(
         f"Let another node lead than {leader.node}?",
@@ -254,6 +347,8 @@ async def transfer_leader(visit: Visit) -> Proposal:
         "TransferLeadership",
         leader.node,
         (Choice("to", "Next leader", others),),
+        refusal=refusal,
+        waits_for="the chosen node to take over the leadership",
     )
 
 
@@ -283,6 +378,7 @@ async def remove_node(visit: Visit) -> Proposal:
         act,
         "RemoveMember",
         name,
+        waits_for=f"the cluster to remove {name}",
     )
 
 

@@ -122,6 +122,18 @@ def is_tunnelled(report: ClusterReport) -> bool:
     return len(answers) == 1 and all(address != own_address(status) for address, status in answers)
 
 
+def successors(report: ClusterReport) -> list[Member]:
+    """Return the voters that can take over the leadership now, the one with the most complete log first."""
+    leader = report.leader
+    if leader is None:
+        return []
+    unable = {leader.node, *leader.unreached, *leader.hung_disks, *leader.copying}
+    if not is_tunnelled(report):  # the leader takes a moment to miss a node
+        unable |= {member.name for member in report.members} - {status.node for status in report.answered}
+    able = [member for member in report.members if member.node_id in leader.voters and member.name not in unable]
+    return sorted(able, key=lambda member: (member.name in leader.low_disks, -leader.matched.get(member.node_id, 0)))
+
+
 def is_same_process(one: NodeStatus, other: NodeStatus) -> bool:
     """Return whether two answers come from one node, and not from a node and its copy.  Nodes on a database have no copies."""
     if (one.cluster_id, one.node) != (other.cluster_id, other.node):

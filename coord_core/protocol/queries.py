@@ -29,3 +29,5 @@ class SessionState(AnswerStruct, frozen=True, tag=103):
     lease_left_ms: int | None = None
     #: For a detached session: the number of its unacknowledged `NotGranted` responses.
     refusals: int = 0
+    #: As `LockState.silent`.  A program that renews its lease over HTTP is silent when half of its TTL has passed.
+    silent: bool = False

@@ -341,7 +341,11 @@ class LeaderState:
         if type(answer) is SessionState and type(query) is SessionInfo:
             view = self._machine.session(query.session)
             alive = view is not None and not self._is_dismissed(view)
-            return msgspec.structs.replace(answer, alive=alive, lease_left_ms=self._remaining_lease_ms(query.session, lease_ms))
+            left_ms = self._remaining_lease_ms(query.session, lease_ms)
+            is_silent = self._is_silent(query.session, lease_ms)
+            if is_silent and view is not None and view.detached is not None and HTTP_SESSION_SUFFIX.search(view.detached.name):
+                is_silent = (left_ms or 0) < view.ttl_ms // 2
+            return msgspec.structs.replace(answer, alive=alive, lease_left_ms=left_ms, silent=is_silent)
         if type(answer) is SessionRows:
             rows = tuple(self._with_remaining_lease(row, lease_ms) for row in answer.rows)
             return SessionRows(rows, answer.more)

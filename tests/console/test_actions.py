@@ -113,7 +113,7 @@ async def test_seek_can_skip_only_the_failing_message(browser: Browser, nodes: N
             await topic.publish(b"%d" % number)
         await topic.seek("billing", 1)
         asked = await browser.get(url)
-        assert "Continue with Message 2 (skips only message 1)" in asked.text
+        assert "Continue with Choose… Message 2 (skips only message 1)" in asked.text
         assert "coord topic seek /orders billing 2" in asked.text
         for _ in range(2):  # Submitting the form twice must not skip a second message.
             await browser.post(url, {"reason": "it is no JSON", "to": "2"})

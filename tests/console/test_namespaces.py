@@ -155,7 +155,8 @@ async def test_every_link_and_form_works(start, connect, visitor, monkeypatch, t
         project = max((each for each in PROJECTS if covers([each], namespace + name)), key=len, default="")
         if done.setdefault((urlsplit(url).path, project), url) != url:
             continue
-        answer = await browser.post(url, form.fields | {"reason": url})
+        chosen = {"to": form.options["to"][1]} if form.fields.get("to") == "" else {}  # it has no default
+        answer = await browser.post(url, form.fields | chosen | {"reason": url})
         assert answer.status == 303, (url, answer.text)
         assert (await browser.get(answer.headers["location"])).status == 200
         [(topic, record)] = [each for each in await audit_records(root) if each[1]["reason"] == url]

@@ -19,6 +19,7 @@ from coord_core.health.explain import owner_in_sentence, owner_text
 from coord_core.protocol.base import Owner
 
 if TYPE_CHECKING:
+    from coord_core.client.client import AsyncClient
     from coord_core.client.resources.listed import ResultTuple
     from coord_core.protocol.elections import Candidate
     from coord_core.protocol.locks import ListedLock
@@ -88,7 +89,7 @@ def show(settings: Settings, name: str, limit: int | None) -> None:
     "--to",
     type=int,
     default=0,
-    help="Number of the next leader, from the column CANDIDATE of `coord elections show`.  [default: the next one]",
+    help="Number of the next leader, from the column CANDIDATE of `coord elections show`.  [default: the next one that runs]",
 )
 @click.option("--force", is_flag=True, help="Elect the next leader at once, although the present one still works for a moment.")
 @name_options
@@ -100,7 +101,7 @@ def transfer(settings: Settings, name: str, to: int, force: bool) -> None:
     after the TTL of the leader's session.  The former leader becomes the last candidate, but
     `coord elect` with a COMMAND exits with 76.
 
-    Exit code 5: there is no other candidate.
+    Exit code 5: there is no other candidate, or none that runs.
     """
     asyncio.run(_transfer_leadership(settings, name, to, force=force))
 
@@ -132,13 +133,26 @@ async def _transfer_leadership(settings: Settings, path: str, to: int, *, force:
         leader = await election.leader()
         if leader is None:
             raise CommandFailed(Exit.NOT_FOUND, f"the election {path} has no candidates")
-        if not to and not await election.candidates(1):
-            raise CommandFailed(Exit.NOT_FOUND, f"nobody else is a candidate in the election {path}")
+        to = to or await _next_live_candidate(client, path)
         waits = f"coord: waiting until {owner_in_sentence(leader.owner)} has stopped"
         await announced(settings, waits, election.transfer(to, epoch=leader.epoch, force=force))
         led = await election.leader()
         if led is not None:
             settings.note(f"{owner_in_sentence(led.owner)} leads {path}, epoch {led.epoch}")
+
+
+async def _next_live_candidate(client: AsyncClient, path: str) -> int:
+    from coord_core.client.operators.listing import shows_life
+
+    waiting = await client.election(path).candidates()
+    if not waiting:
+        raise CommandFailed(Exit.NOT_FOUND, f"nobody else is a candidate in the election {path}")
+    for each in waiting:
+        if await shows_life(client._core.driver(), each.session):
+            return each.candidate
+    raise CommandFailed(
+        Exit.NOT_FOUND, f"no other candidate in the election {path} shows a sign of life: try again, or name one with --to"
+    )
 
 
 def _candidate_rows(leader: Candidate, waiting: Sequence[Candidate]) -> list[dict[str, Any]]:

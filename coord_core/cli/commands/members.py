@@ -17,7 +17,7 @@ from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import console, table, write_json, write_plain
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.errors import CoordError, LimitExceeded, Unavailable
-from coord_core.health.report import entries_behind
+from coord_core.health.report import entries_behind, successors
 from coord_core.health.verdict import FindingKind, judge
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ def remove(settings: Settings, name: str, force: bool, only_approval: bool) -> N
 def transfer_leader(settings: Settings, name: str | None) -> None:
     """Make another node the leader of the cluster.
 
-    Use this before you take the leader's machine down.  Without NAME, the node with the most complete log becomes the leader.
+    Use this before you take the leader's machine down.  Without NAME, the running node with the most complete log takes over.
     """
     leader = asyncio.run(_transfer_leadership(settings, name))
     settings.note(f"{leader} leads")
@@ -240,14 +240,8 @@ def _find_node_id(report: ClusterReport, name: str) -> Any:
 
 
 def _best_follower(report: ClusterReport) -> str | None:
-    """Return the follower with the most complete log.  It is chosen here, so that a repeated request means the same node."""
-    leader = report.leader
-    if leader is None:
-        return None
-    names = {member.node_id: member.name for member in report.members}
-    others = [node for node in leader.voters if node in names and names[node] != leader.node]
-    best = max(others, key=lambda node: leader.matched.get(node, 0), default=None)
-    return None if best is None else names[best]
+    """Return the next leader.  It is chosen here, so that a repeated request means the same node."""
+    return next((member.name for member in successors(report)), None)
 
 
 # --- output -----------------------------------------------------------------------------------------------------------------------

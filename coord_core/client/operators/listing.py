@@ -72,6 +72,12 @@ async def list_sessions(driver: Driver, limit: int, after: int) -> SessionListin
     return SessionListing(tuple(rows), rows[-1].session if more and rows else None)
 
 
+async def shows_life(driver: Driver, session: SessionId) -> bool:
+    """Return whether a session is open, and the leader hears from it.  The session of a dead process stays open for its TTL."""
+    state: SessionState = await driver.ask(SessionInfo(session))
+    return state.alive and not state.silent
+
+
 async def end_session(driver: Driver, session: SessionId, *, force: bool) -> bool:
     """End a session; return False if there is none.  `force`: do not wait until its processes have stopped."""
     state: SessionState = await driver.ask(SessionInfo(session))

@@ -69,7 +69,8 @@ def pause(ctx: click.Context, name: str, duration: float, task: str | None, key:
     limit = find_limit(ctx.obj.app, name, key)
     key = _selected_key(ctx.obj.app, limit, task, key, call)
     left_s = limit.pause(duration, key, ctx.obj.app)
-    click.echo(f"{_describe(name, key)} is paused for {show_duration(left_s)}")
+    longer = "; nothing was changed, because its present pause ends later" if left_s > duration + 0.001 else ""
+    click.echo(f"{_describe(name, key)} is paused for {show_duration(left_s)}{longer}")
 
 
 @click.command()

@@ -88,9 +88,37 @@ def test_key_of_a_lost_message_is_freed_only_for_that_task(stage, console):
 
 
 def test_run_that_no_beat_confirms_is_not_reported_as_done(stage, console, monkeypatch):
-    monkeypatch.setattr("coord_celery.watching.monitoring.schedules.RUN_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("coord_celery.watching.console.repairs.RUN_TIMEOUT_S", 0.1)
     stage.was_due(60)
     assert "no beat runs" in console.get(f"/work/run?name={BEAT}&entry=nightly").text
     stage.candidacy = stage.client.election(BEAT).enter()
     answer = console.post(f"/work/run?name={BEAT}&entry=nightly", reason="again")
     assert "is not known: no beat has published nightly yet" in console.get(answer.headers["location"]).text
+
+
+def receipt_of(console, path, **form):
+    return console.get(console.post(path, reason="test", **form).headers["location"]).text
+
+
+def test_shorter_pause_says_that_the_longer_one_stays(stage, console):
+    Jobs(stage.client).pause("/crm", 7_200)
+    assert "The later end counts" in console.get("/work/pause?name=/crm").text
+    assert "Nothing was changed: the limit crm stays paused for" in receipt_of(console, "/work/pause?name=/crm", duration="10m")
+    assert "The limit crm was paused for 1 day." in receipt_of(console, "/work/pause?name=/crm", duration="1d")
+
+
+def test_repeated_pause_does_not_undo_a_resume(stage, console):
+    first = receipt_of(console, "/work/pause?name=/crm", duration="1h", form_id="one")
+    receipt_of(console, "/work/resume?name=/crm")
+    again = receipt_of(console, "/work/pause?name=/crm", duration="1h", form_id="one")
+    assert all("was paused for 1 hour" in each for each in (first, again))
+    assert console.metrics()["limit_paused", "crm"] == 0
+
+
+def test_resume_says_if_the_pause_has_just_ended(stage, console, monkeypatch):
+    async def end_no_pause(*_):
+        return 0.0
+
+    Jobs(stage.client).pause("/crm", 3_600)
+    monkeypatch.setattr("coord_celery.watching.console.repairs.set_pause", end_no_pause)
+    assert "Nothing was changed: the limit /crm was not paused any more" in receipt_of(console, "/work/resume?name=/crm")

@@ -11,6 +11,7 @@ from functools import partial
 from starlette.routing import Route
 
 from coord_celery.beat.due_times import DUPLICATE
+from coord_celery.beat.run_now import REQUEST_TTL_S
 from coord_celery.cluster import paths
 from coord_celery.watching.console.dismissal import propose_dismissal
 from coord_celery.watching.console.pages import APP_NOTE, TaskPages
@@ -21,11 +22,14 @@ from coord_celery.watching.monitoring.problem import Repair
 from coord_celery.watching.monitoring.schedules import find_entry, run_now
 from coord_celery.watching.monitoring.snapshot import Gate, clear_reservation, reserved_keys
 from coord_core import errors
-from coord_core.client.for_plugins import AsyncDistributedLock, core_of, set_pause
-from coord_core.console.actions import COMMAND_REASON, Choice, Proposal, operator_route, visitor_as_owner
+from coord_core.client.for_plugins import AsyncClient, AsyncDistributedLock, core_of, fetch_pause_left_s, set_pause
+from coord_core.console.actions import COMMAND_REASON, Choice, Proposal, operator_route, until_confirmed, visitor_as_owner
 from coord_core.console.plugins import Button
 from coord_core.console.visit import Visit
 from coord_core.text import command_line, parse_duration, plural, show_duration
+
+#: A notice follows a request to run an entry for as long as a beat can still take it.
+RUN_TIMEOUT_S = REQUEST_TTL_S + 5
 
 _DURATIONS = {"10m": "10 minutes", "1h": "An hour", "4h": "4 hours", "1d": "A day", "7d": "A week"}
 _BUTTONS = {"resume": "Resume…", "free": "Free the key…", "run": "Run now…", "dismiss": "Dismiss…"}
@@ -51,12 +55,21 @@ class Repairs:
 
         async def act(choices: Mapping[str, str], _reason: str) -> str:
             seconds = parse_duration(choices["duration"])
-            await set_pause(visit.client, path, seconds, limit.info.fill_s)
+            left_s = await set_pause(visit.client, path, seconds, limit.info.fill_s)
+            if left_s > seconds:
+                return f"Nothing was changed: the limit {limit.info.name} stays paused for {show_duration(left_s)}, as before."
             return f"The limit {limit.info.name} was paused for {show_duration(seconds)}."
+
+        present = []
+        if paused_s := await fetch_pause_left_s(visit.client, path):
+            present.append(
+                f"It is paused for {show_duration(paused_s)} already. The later end counts: to shorten it, resume first."
+            )
 
         return Proposal(
             question=f"Pause the limit {limit.info.name}?",
             consequences=(
+                *present,
                 f"No task with this limit starts: {', '.join(limit.info.tasks)}. Running tasks go on.",
                 "New calls wait in the cluster, unless their options say otherwise. They start when the pause ends, or you resume.",
             ),
@@ -81,11 +94,14 @@ class Repairs:
         namespace, limit, gate, key, waiting = await self._find_paused(visit, path)
 
         async def act(_choices: Mapping[str, str], _reason: str) -> str:
-            if gate.paused_until is not None:
-                await set_pause(visit.client, path, None)
-            if gate.is_stopped:
-                await visit.client.semaphore(path, 1).set_limit(None)
-            return f"The limit {gate_text(path, namespace)} was resumed."
+            was_paused = await set_pause(visit.client, path, None) > 0
+            was_stopped = gate.is_stopped and await _remove_limit_of_0(visit.client, path)
+            if not was_paused and not was_stopped:
+                return f"Nothing was changed: the limit {gate_text(path, namespace)} was not paused any more."
+            resumed = f"The limit {gate_text(path, namespace)} was resumed."
+            if path == limit.info.path and limit.info.has_keys:
+                return f"{resumed} If one of its keys has a pause of its own, that stays."
+            return resumed
 
         if gate.is_stopped:
             effect = "The limit of 0 is removed, so the limit in the tasks' code applies again."
@@ -128,7 +144,7 @@ class Repairs:
             refusal = f"A run of {name} is under way, so the console starts no other one. The command below does so anyway."
 
         async def act(_choices: Mapping[str, str], _reason: str) -> str:
-            entry = await run_now(visit.client, path, name, known_request=state.entry.request)
+            entry = await run_now(visit.client, path, name, known_request=state.entry.request, timeout_s=RUN_TIMEOUT_S)
             if entry.unsent == DUPLICATE:
                 return f"Nothing was sent for {name}: a task with its key is queued or running already."
             if entry.unsent:
@@ -149,6 +165,7 @@ class Repairs:
             about=f"{visit.client.namespace}{path}, entry {name}",
             command_note=APP_NOTE,
             refusal=refusal,
+            waits_for=f"the beat to publish {name}",
         )
 
     async def _find_state(self, visit: Visit, path: str, name: str) -> EntryState:
@@ -157,6 +174,15 @@ class Repairs:
                 if state.entry.name == name:
                     return state
         raise errors.NotFound(f"The console has not read the entry {name} yet")
+
+
+async def _remove_limit_of_0(client: AsyncClient, path: str) -> bool:
+    """Return False if the semaphore has another limit by now."""
+    semaphore = client.semaphore(path, 1)
+    if (await semaphore.state(0, 0)).limit != 0:
+        return False
+    await semaphore.set_limit(None)
+    return True
 
 
 async def _free_key(visit: Visit) -> Proposal:
@@ -177,14 +203,16 @@ async def _free_key(visit: Visit) -> Proposal:
         raise errors.NotFound(f"The task {task_id} does not have this key any more")
 
     async def act(_choices: Mapping[str, str], reason: str) -> str:
+        is_changed = False
         if holder is not None:
             with suppress(errors.NotHolder):  # it has just ended
                 lock = AsyncDistributedLock(core_of(client), path, await visitor_as_owner(visit))
-                await lock.break_(holder.token, reason)
+                await until_confirmed(lambda: lock.break_(holder.token, reason))
+                is_changed = True
         for reserved in reservations:
-            is_cleared = await clear_reservation(client, reserved)
-            if not is_cleared and holder is None:
-                raise errors.NotFound(f"The task {task_id} does not have this key any more")
+            is_changed |= await clear_reservation(client, reserved)
+        if not is_changed:
+            raise errors.NotFound(f"The task {task_id} does not have this key any more, so nothing was changed")
         return f"The task {task_id} no longer has the key of {gate_text(path, resource.namespace)}."
 
     if holder is None:
@@ -224,4 +252,5 @@ async def _free_key(visit: Visit) -> Proposal:
         request=request,
         about=f"{client.namespace}{path}, task {task_id}",
         command_note=command_note,
+        waits_for=f"the task {task_id} to stop, or for its lease to end. It has the key until then" if holder else "",
     )

@@ -130,7 +130,9 @@ def _with_request(entry: Entry, request: int | None) -> Entry:
     return replace(entry, is_publishing=True)
 
 
-async def run_now(client: AsyncClient, path: str, name: str, *, known_request: int | None = None) -> Entry:
+async def run_now(
+    client: AsyncClient, path: str, name: str, *, known_request: int | None = None, timeout_s: float | None = None
+) -> Entry:
     """Let the leading beat publish an entry at once, and return the entry when it has done so.  `known_request`: see `request_run`.
 
     Raises `NotFound` if no beat would publish it, `OutcomeUnknown` if none has done so in time, and the errors of the client.
@@ -138,11 +140,13 @@ async def run_now(client: AsyncClient, path: str, name: str, *, known_request: i
     await find_entry(client, path, name)
     request = await request_run(client, path, name, known_request=known_request)
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(RUN_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s or RUN_TIMEOUT_S):
             while True:  # the beat has no event to wait for
-                entry = await find_entry(client, path, name)
-                if entry.request >= request:
-                    return entry
+                # The request stays while beats change or the cluster is down, so the entry may still be published.
+                with contextlib.suppress(errors.NotFound, errors.RetryableError):
+                    entry = await find_entry(client, path, name)
+                    if entry.request >= request:
+                        return entry
                 await asyncio.sleep(_POLL_INTERVAL_S)
     raise errors.OutcomeUnknown(
         f"no beat has published {name} yet, but it may still run: check that the leading beat can reach the broker"
