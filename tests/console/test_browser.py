@@ -185,3 +185,48 @@ def test_phone_layout_keeps_the_menu_and_important_details_visible(cluster: Dev,
         assert page.is_visible("main a[href*='/sessions/show']")
         page.goto(f"{url}/topics/show?name=/mails")
         assert page.is_visible("main a[href*='from=0']")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("has_script", [True, False])
+def test_double_click_acts_once_and_shows_the_success(cluster: Dev, url: str, page, has_script: bool):
+    tab = page.context.browser.new_context(java_script_enabled=has_script).new_page()
+    tab.set_default_timeout(TIMEOUT_S * 1000)
+    name, reason = f"/clicked/{has_script}", f"double click {has_script}"
+    with coord_core.connect(cluster.url) as holder:
+        tab.goto(f"{url}/locks/break?name={name}&token={holder.lock(name).acquire().token}")
+        tab.fill("#reason", reason)
+        button = tab.locator("button.danger").bounding_box()
+        for _ in range(2):  # the first response is still to come, because the break waits for the holder
+            with tab.expect_request(lambda request: request.method == "POST"):
+                tab.mouse.click(button["x"] + 5, button["y"] + 5)
+    tab.locator("#receipt").wait_for()
+    while "Waiting" in tab.inner_text("#receipt"):
+        tab.reload()
+    assert tab.inner_text("#receipt").startswith(f"The lock {name} was taken from")
+    with coord_core.connect(cluster.url) as client:
+        assert sum(reason.encode() in each.payload and b'"console"' in each.payload for each in client.topic("/audit").read()) == 1
+
+
+@pytest.mark.more
+def test_notice_changes_from_waiting_to_the_outcome_on_each_open_page(cluster: Dev, url: str, page):
+    with coord_core.connect(f"{cluster.url}?ttl=2m", label="backup") as holder:
+        lock = holder.lock("/followed")
+        page.goto(f"{url}/locks/break?name=/followed&token={lock.acquire().token}")
+        page.fill("#reason", "it hangs")
+        page.click("button.danger")
+        assert page.inner_text("#receipt").startswith("Waiting for backup")
+        assert "An operator has asked the holder to stop" in page.inner_text("main")
+        form = page.context.new_page()  # a form does not refresh itself, but its notice does
+        form.goto(f"{url}/work/drop?name=/lot&key=a&id=b")
+        form.fill("#reason", "typed")
+        assert form.inner_text("#receipt").startswith("Waiting for backup")
+    for each in (page, form):
+        each.bring_to_front()
+        each.locator("#receipt", has_text="The lock /followed was taken from").wait_for()
+        assert each.locator("#receipt p").count() == 1
+    assert form.input_value("#reason") == "typed"
+    page.locator(".lead", has_text="free").wait_for()
+    with page.expect_response(lambda response: "x-refresh" in response.request.headers):
+        pass
+    assert "was taken from" in page.inner_text("#receipt"), "the outcome stays while the page refreshes"
