@@ -3,7 +3,8 @@
 A job leaves a record only if it has a will: see `Jobs.acquire`, `Jobs.retake`, and `succeeded` of `Jobs.release`.
 
 Paths in and out are without the client's namespace.  The calls raise what those of a value raise.  While the cluster's machine
-version is below 7, they raise `UnsupportedVersion`, and wills are ignored.
+version is below 7, wills are ignored, and the calls raise `UnsupportedVersion`.  Only a leader of this release answers queries
+then, with empty pages.
 """
 
 from collections.abc import Sequence

@@ -624,7 +624,7 @@ class Machine:
             return failures.invalid("session", "is detached, and has one attachment: close the session")
         if session is not None and attachment is not None:
             self._before_change([attachment])
-            self._runs.forget(attachment)
+            self._runs.on_attachment_closed(attachment)
             answer = failures.attachment_closed(session.id, attachment.id)
             self._session_cleanup.end([self._sessions.detach(session, attachment)], answer)
             if attachment.dismissed:

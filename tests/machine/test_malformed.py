@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord_core.machine import Machine
-from coord_core.protocol import pending
+from coord_core.protocol import lost_runs, pending
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import (
     CloseAttachment,
@@ -122,6 +122,35 @@ def test_no_request_about_pending_calls_makes_the_machine_raise(operations, path
     for kind in (pending.PendingList, pending.PendingScan, pending.OutboxInfo):
         log.machine.query(kind(path, after))
     log.machine.query(pending.PendingInfo(path))
+    assert restored(written(log.machine)).digest() == log.machine.digest()
+
+
+wills = st.builds(lost_runs.Will, outboxes, names, names, contents, contents)
+some_tokens = st.lists(tickets, max_size=3).map(tuple)
+run_operations = st.one_of(
+    st.builds(AcquireAll, st.just("/lot"), names, names, owners, st.just(()), own_lock=keys, will=wills),
+    st.builds(LockRelease, keys, tickets, succeeded=st.booleans()),
+    st.builds(lost_runs.WithdrawRuns, outboxes, tickets),
+    st.builds(lost_runs.SettleRuns, outboxes, some_tokens, some_tokens),
+    st.builds(lost_runs.DismissRuns, outboxes, st.none() | some_tokens),
+)
+
+
+@pytest.mark.more
+@given(
+    st.lists(st.lists(run_operations, max_size=5), min_size=2, max_size=4), outboxes, st.none() | st.tuples(texts, integers), small
+)
+def test_no_request_about_lost_runs_makes_the_machine_raise(sessions, path, after, runs_max):
+    log = Log()
+    for operations in sessions:
+        process = log.open()
+        for operation in operations:
+            assert process.call(operation).result is not None
+        process.expire()
+        log.apply(lost_runs.EndDoubt(process.session))
+    log.machine.query(lost_runs.DueRunList(path, after))
+    for subject in ("", "x"):
+        log.machine.query(lost_runs.LostRunList(path, after, subject, runs_max))
     assert restored(written(log.machine)).digest() == log.machine.digest()
 
 

@@ -20,7 +20,7 @@ from coord_core.machine.base.context import Context
 from coord_core.machine.base.resources import OperationHandler
 from coord_core.machine.base.sessions import Attachment, Session
 from coord_core.machine.lost_runs.tables import Doubt, Run, RunTables, Success
-from coord_core.protocol.jobs import AcquireAll, Retake
+from coord_core.protocol.jobs import AcquireAll, AllGranted, Retake
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.lost_runs import DISMISSED, NOTE_BYTES_MAX, SUMMARY_BYTES_MAX, TEXT_BYTES_MAX, EndDoubt, Will
 from coord_core.protocol.pending import OUTBOX, OutboxChanged
@@ -101,16 +101,29 @@ class Runs:
 
     # --- other ends --------------------------------------------------------------------------------------------------------------
 
-    def forget(self, attachment: Attachment, request: RequestNumber | None = None) -> None:
-        """Forget the will of a cancelled request.  Without a request: all of an attachment that leaves its session."""
-        if attachment.session not in self.tables.open_by_session:
+    def on_cancel(self, attachment: Attachment, request: RequestNumber) -> None:
+        """Forget the will of a cancelled request.  Call it before the request's answer is replaced."""
+        answer = attachment.window.answers.get(request)
+        if not isinstance(answer, AllGranted):
+            runs = [run for run in self._runs_of(attachment) if run.request == request]
+        elif answer.token in self.tables.by_token:
+            runs = [self.tables.run(answer.token)]
+        else:
             return
-        runs = self.tables.open_runs(attachment.session)
-        self._entry.effects.effort += len(runs) // _SCANS_PER_CHANGE
         for run in runs:
-            if run.attachment == attachment.id and request in (None, run.request):
-                self.tables.remove(run)
-                self._entry.effects.effort += 1
+            self.tables.remove(run)
+
+    def on_attachment_closed(self, attachment: Attachment) -> None:
+        """Forget the wills of a process that leaves its session.  There are at most WILLS_PER_SESSION_MAX."""
+        for run in self._runs_of(attachment):
+            self.tables.remove(run)
+            self._entry.effects.effort += 1
+
+    def _runs_of(self, attachment: Attachment) -> list[Run]:
+        runs = self.tables.open_runs(attachment.session)
+        if runs:
+            self._entry.effects.effort += len(runs) // _SCANS_PER_CHANGE
+        return [run for run in runs if run.attachment == attachment.id]
 
     def forget_open(self) -> None:
         """Forget all runs that are not lost.  This is no entry, and has no bound."""

@@ -319,11 +319,11 @@ class Admission:
         """Release what a cancelled request was granted.  Its rates are not given back."""
         # A `Cancel` that is sent again can acknowledge the answer, which is forgotten then.
         if type(attachment.window.answers.get(request)) is AllGranted or request not in attachment.window.answers:
+            self._runs.on_cancel(attachment, request)
             for part in range(1, NEEDS_MAX + 1):  # The first need is held like that of any other request.
                 number = request_of_part(request, part)
                 if not self._locks.withdraw(attachment, number, answer):
                     self._semaphores.withdraw(attachment, number, answer)
-            self._runs.forget(attachment, request)
             attachment.window.settle(request, answer)
 
     def _end_turn(self, lot: Lot | None, operation: AcquireAll) -> None:

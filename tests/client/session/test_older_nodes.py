@@ -59,7 +59,7 @@ def test_low_machine_version_is_no_reason_to_refuse_a_node(known_version):
     assert kinds_of(script.connect(machine_version=1, known_version=known_version)) == ["OpenSession"]
 
 
-@pytest.mark.parametrize(("known_version", "sent"), [(6, [2, "/l", 5, 0]), (7, [2, "/l", 5, 0, [1, 2, 3]])])
+@pytest.mark.parametrize(("known_version", "sent"), [(6, [2, "/l", 5, 0]), (7, [2, "/l", 5, 0, [1, 2, 3], False])])
 def test_optional_field_is_left_out_only_if_the_release_of_the_node_lacks_it(known_version, sent):
     """The machine version of a Welcome is outdated as soon as the leader raises it."""
     script = Script()

@@ -25,7 +25,7 @@ from coord_core.protocol.lost_runs import (
     WithdrawRuns,
 )
 from coord_core.protocol.messages import CLIENT_FRAME_BYTES_MAX
-from coord_core.protocol.operations import ReleaseFor
+from coord_core.protocol.operations import Cancel, ReleaseFor
 from coord_core.protocol.pending import OUTBOX, OutboxChanged
 from coord_core.protocol.semaphores import SemaphoreRelease
 from coord_core.protocol.upgrades.optional_fields import without_optional_fields
@@ -158,11 +158,12 @@ def test_jobs_without_a_will_a_hold_or_a_grant_leave_nothing(log):
     assert is_empty(log)
 
 
-def test_cancelled_job_leaves_nothing(log):
+@pytest.mark.parametrize("is_answer_forgotten", [False, True])
+def test_cancelled_job_leaves_nothing(log, is_answer_forgotten):
     worker = log.open()
     start(worker, "a")
     start(worker, "b", THE_LOCK, LIMIT)
-    worker.cancel(worker.last_request)
+    worker.call(Cancel(worker.last_request), low_water=worker.last_request if is_answer_forgotten else 0)
     die(worker)
     assert reported(log) == ["a"]
 

@@ -16,6 +16,7 @@ did with what other nodes did, or with what clients were promised.
 - `records`, `deliveries`: messages of topics, and what consumer groups get of them.
 - `parking`: parked work is called in order, and none is lost.
 - `jobs`: jobs exceed no limit, don't starve, and don't circle through the broker.
+- `lost_runs`: a job is lost exactly if its session has ended before its release, and its worker is not back in time.
 - `pending`: calls start in order and once, the last one of each key runs, and replaced ones get a result.
 - `detached_sessions`: a former owner of a detached session can do nothing with it.
 - `stop_first`: what an operator takes away passes on only when no process relies on it any more.

@@ -23,6 +23,7 @@ from coord_core.protocol.results import Done
 from coord_core.protocol.semaphores import SemaphoreInfo
 from coord_core.protocol.unions import Call, Command
 from tests.simulator.checkers.applied import ObservedMachine
+from tests.simulator.checkers.lost_runs import LostRunChecks
 from tests.simulator.checkers.parking import ParkingChecks
 from tests.simulator.job_invariants import check_jobs
 from tests.simulator.simulator import Violation
@@ -48,6 +49,7 @@ class JobChecks(ParkingChecks):
     #: The true time at which each run has started, by its token; and the latest of them whose run has released the lock.
     started_us: dict[int, int] = field(default_factory=dict)
     _served_until_us: int = 0
+    _lost_runs: LostRunChecks = field(default_factory=LostRunChecks)
     #: When the rate has let jobs start, in cluster time.
     _starts: list[int] = field(default_factory=list)
     _turns: Counter[str] = field(default_factory=Counter)
@@ -58,6 +60,8 @@ class JobChecks(ParkingChecks):
 
     def applied(self, machine: ObservedMachine, index: int, command: Command, applied: Applied) -> None:
         check_jobs(machine)
+        self._lost_runs.applied(machine, index, command, applied)
+        self.seen.update({f"runs {event}": count for event, count in self._lost_runs.seen.items()})
         self._check_runs_once(index, command, applied)
         # A repeated command gets the same answer, with the old fencing token.
         if type(command) is Call and isinstance(applied.result, AllGranted) and applied.result.token == index:

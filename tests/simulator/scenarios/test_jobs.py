@@ -15,4 +15,5 @@ def test_promises_of_jobs_hold_despite_crashes(first: int) -> None:
     seen = sum((Counter(run(seed, mix=JOBS).jobs) for seed in range(first, first + 4)), Counter[str]())
     assert min(seen["parked"], seen["called"], seen["ran"]) > 50, "too little for a verdict"
     assert seen["served"] > 0
+    assert min(seen["runs lost"], seen["runs announced"], seen["runs withdrawn"], seen["runs replaced"]) > 0, seen
     assert seen["moved"] + seen["taken again"] > 0, "no job has taken its permits again"

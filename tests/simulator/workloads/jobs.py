@@ -27,10 +27,12 @@ from coord_core.protocol.jobs import (
     Wait,
 )
 from coord_core.protocol.locks import LockRelease
+from coord_core.protocol.lost_runs import DismissRuns, DueRunList, LostRunPage, SettleRuns, Will, WithdrawRuns
 from coord_core.protocol.operations import ReleaseFor
 from coord_core.protocol.semaphores import SemaphoreRelease
 from coord_core.types import FencingToken
 from tests.simulator.checkers.jobs import LOT, NEEDS, PAUSE
+from tests.simulator.checkers.lost_runs import PLACE
 from tests.simulator.checkers.parking import ParkingChecks, done_path
 from tests.simulator.simulator import MILLISECOND, Violation
 from tests.simulator.workloads.parking import DONE_MS, FINAL_PAUSE_US, GRACE_MS, ParkingWorker
@@ -63,6 +65,25 @@ class JobWorker(ParkingWorker):
         else:
             self._schedule_next_action()
 
+    def _consume_parked_tasks(self) -> None:
+        """Sometimes announce or dismiss the lost runs instead."""
+        chance = self._rng.random()
+        if chance < 0.005:
+            self._call(DismissRuns(PLACE, None), lambda _: self._schedule_next_action())
+        elif chance < 0.05:
+            self._doing = "look for lost runs"
+            self._process.ask(DueRunList(PLACE), self._announce)
+        else:
+            super()._consume_parked_tasks()
+
+    def _announce(self, page: Outcome) -> None:
+        if not isinstance(page, LostRunPage) or not page.runs:
+            self._schedule_next_action()
+        elif self._rng.random() < 0.3:  # as if the worker of a lost run were back after all
+            self._call(WithdrawRuns(PLACE, page.runs[0].session), lambda _: self._schedule_next_action())
+        else:
+            self._call(SettleRuns(PLACE, tuple(run.token for run in page.runs)), lambda _: self._schedule_next_action())
+
     def _moment(self) -> Moment:
         """Return the present time.  Each process has a clock of its own, and a wall clock that is wrong within the limit."""
         clock, now_us = 1 + crc32(self._process.name.encode()), self._process.simulator.now_us
@@ -82,7 +103,10 @@ class JobWorker(ParkingWorker):
         )
 
         called = self._shared_records.jobs.called.get(name)
-        job = replace(job, sleep_ms_max=sleep_ms_max, called=() if called is None else (called[1],))
+        # The broker delivers each lost task again.  A record with the id of its first run would rarely last until it is lost.
+        run_id = name if crc32(name.encode()) % 3 == 0 else self._shared_records.name(process)
+        will = Will(PLACE, run_id, key, note=name.encode())
+        job = replace(job, sleep_ms_max=sleep_ms_max, called=() if called is None else (called[1],), will=will)
 
         def then(outcome: Outcome) -> None:
             match outcome:
@@ -94,7 +118,7 @@ class JobWorker(ParkingWorker):
                     if key == "limit":
                         (need,) = job.needs
                         permits = HeldPermits(need.path, need.amount, need.limit, token)
-                        retake = Retake(owner, (permits,), (process.session.session_id,), own_lock, checks_label=True)
+                        retake = Retake(owner, (permits,), (process.session.session_id,), own_lock, checks_label=True, will=will)
                         process.later(hold_us, self._go_on, retake, held)
                     else:
                         process.later(delay_ms * MILLISECOND + hold_us, self._release, name, held, token, started)
@@ -125,6 +149,8 @@ class JobWorker(ParkingWorker):
             session.closes_when_lost = True
         if session.session_id in retake.lost:
             self._release(retake.owner.label, held, retake.permits[0].token)
+        elif self._rng.random() < 0.35:  # the worker says that it is back before the run has its permits again
+            self._call(WithdrawRuns(PLACE, retake.lost[0]), lambda _: self._process.later(MILLISECOND, self._retake, retake, held))
         else:
             self._process.later(self._rng.choice((1, 1, 500, 2_000)) * MILLISECOND, self._retake, retake, held)
 
@@ -140,7 +166,7 @@ class JobWorker(ParkingWorker):
                     process.later(self._habits.hold_us_max, self._release, retake.owner.label, held, token)
                 case Blocked(reason="copy") | UnsupportedVersion():  # the run is stopped, and the broker still has its message
                     self._checks.count_event("stopped")
-                    self._schedule_next_action()
+                    self._call(WithdrawRuns(PLACE, retake.lost[0]), lambda _: self._schedule_next_action())
                 case CoordError():
                     process.later(100 * MILLISECOND, self._retake, retake, held)
                 case _:
@@ -152,6 +178,7 @@ class JobWorker(ParkingWorker):
         """Release the needs one after the other.  The last release marks the task as done."""
         need = held.pop()
         release = (LockRelease if need.kind == LOCK else SemaphoreRelease)(need.path, token)
+        release = replace(release, succeeded=token % 4 == 0)
         if held:
             if need.kind == LOCK:
                 release = replace(release, served=started)
