@@ -6,6 +6,7 @@ it gets the text as it is.
 
 import logging
 import math
+import os
 import pwd
 import re
 import shlex
@@ -177,6 +178,17 @@ def show_duration(seconds: float) -> str:
 def plural(number: int, one: str, many: str = "") -> str:
     """Return a number with its words: `1 task`, `1,200 tasks`.  `many`: their plural, if it is not `one` with an "s"."""
     return f"{number:,} {NullTranslations().ngettext(one, many or f'{one}s', number)}"
+
+
+def error_text(error: BaseException) -> str:
+    """Return why a connection has failed, in the operating system's words instead of Python's: `Connection refused`."""
+    number = getattr(error, "errno", None)
+    # Name lookups and TLS have error numbers of their own.  An error for several addresses has its numbers only in its text.
+    if type(error).__module__ == "builtins":
+        numbers = [number] if number else map(int, re.findall(r"\[Errno (\d+)\]", str(error)))
+        if texts := dict.fromkeys(os.strerror(each) for each in numbers if each > 0):
+            return ", ".join(texts)
+    return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
 def user_name(user: int) -> str:

@@ -10,6 +10,7 @@ may see and do, and keeps all state: several consoles can run, and each can answ
 - `pages`: the pages.  `plugins`: extensions by integrations, such as the pages about Celery's tasks.
 - `search`, `search_names`, `search_filter`: the search.
 - `payloads`: shows bytes exactly.
+- `curves`, `history`: the charts and the events, from what the nodes remember.
 - `menu`: the navigation.  `metrics`: the state of tasks, for Prometheus.
 - `actions`: the form of an operator's action.  `proposals`: the core's actions.
 - `submissions`: lets a form act once, and follows it to its end.  `receipts`: shows visitors what their actions have done.

@@ -1,5 +1,7 @@
 """`Answers`: a cache of the cluster's responses.  Open pages share it, and it serves stale data while there is no leader.
 
+An earlier error never shortens a wait, and is never shown: its outage may be over.
+
 Responses are cached per access token, because the cluster decides what a token may see.
 """
 
@@ -40,15 +42,18 @@ class _CacheEntry:
         #: When the cached value was requested, by `time.monotonic`.  None: there is no value yet.
         self.requested_s: float | None = None
         self.fetching: asyncio.Task[None] | None = None
+        #: Why the last request has failed.
         self.error: Exception | None = None
         #: When the latest request started.
         self.started_s = 0.0
         #: Whether an action has invalidated the value since it was fetched.
         self.is_expired = False
 
-    def refresh_timeout_s(self) -> float:
-        """Return how long to wait if there is a stale value.  While the cluster does not respond, only the first page waits."""
-        return 0.0 if self.error is not None else max(0.0, self.started_s + REFRESH_TIMEOUT_S - time.monotonic())
+    def timeout_s(self, first_s: float, stale_s: float | None) -> float:
+        """Return how long to wait for the request.  While the cluster does not respond, only its first page waits."""
+        if self.requested_s is None:
+            return first_s
+        return max(0.0, self.started_s + REFRESH_TIMEOUT_S - time.monotonic()) if stale_s is None else stale_s
 
 
 class Answers:
@@ -63,12 +68,13 @@ class Answers:
         fresh_s: float = FRESH_S,
         usable_s: float = 0.0,
         first_s: float = FIRST_FETCH_TIMEOUT_S,
-        wait_s: float | None = None,
+        stale_s: float | None = None,
     ) -> tuple[T, Outdated | None]:
         """Return the response for the cache key `question`, and an `Outdated` if it is stale because a refresh has failed.
 
         `fresh_s`: the maximum age at which a response is reused.  `usable_s`: up to this age, it is returned at once and refreshed
-        in the background.  `first_s`: how long to wait if nothing is cached yet.  `wait_s`: how long to wait in any case.
+        in the background.  `first_s`: how long to wait if nothing is cached yet.  `stale_s`: how long to wait before a stale
+        response is used; None: until the request is REFRESH_TIMEOUT_S old.
 
         Raises the error of `ask`; a `RetryableError` only if there is no stale response.
         """
@@ -78,15 +84,18 @@ class Answers:
         age_s = math.inf if entry.requested_s is None or entry.is_expired else time.monotonic() - entry.requested_s
         if age_s < fresh_s and entry.error is None:
             return cast(T, entry.value), None
-        if entry.fetching is None:
-            entry.started_s = time.monotonic()
-        fetching = entry.fetching or asyncio.create_task(self._refresh_entry(entry, ask))
-        entry.fetching = fetching
+        called_s, is_shared = time.monotonic(), entry.fetching is not None
+        fetching = self._request(entry, ask)
         if age_s < usable_s and entry.error is None:
             return cast(T, entry.value), None
-        await asyncio.wait([fetching], timeout=wait_s or (first_s if entry.requested_s is None else entry.refresh_timeout_s()))
+        timeout_s = entry.timeout_s(first_s, stale_s)
+        await asyncio.wait([fetching], timeout=timeout_s)
+        if is_shared and fetching.done() and isinstance(entry.error, RetryableError):
+            # That request is older than this call, so it may have failed in an outage that is over.
+            fetching = self._request(entry, ask)
+            await asyncio.wait([fetching], timeout=max(0.0, called_s + timeout_s - time.monotonic()))
         has_ended = fetching.done() and not fetching.cancelled()  # `_evict_old_entries` may have cancelled the request
-        error = entry.error if has_ended or entry.error else Unavailable("the cluster has not answered in time")
+        error = entry.error if has_ended else Unavailable("the cluster has not answered in time")
         if error is None:
             return cast(T, entry.value), None
         if entry.requested_s is None or not isinstance(error, RetryableError):
@@ -106,6 +115,13 @@ class Answers:
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.gather(*fetching, return_exceptions=True)
 
+    def _request(self, entry: _CacheEntry, ask: Callable[[], Awaitable[Any]]) -> asyncio.Task[None]:
+        """Return the request that is under way, or start one."""
+        if entry.fetching is None:
+            entry.started_s = time.monotonic()
+            entry.fetching = asyncio.create_task(self._refresh_entry(entry, ask))
+        return entry.fetching
+
     async def _refresh_entry(self, entry: _CacheEntry, ask: Callable[[], Awaitable[Any]]) -> None:
         requested_s = time.monotonic()
         try:
@@ -113,6 +129,8 @@ class Answers:
             entry.requested_s, entry.error, entry.is_expired = requested_s, None, False
         except Exception as error:  # noqa: BLE001 - raised by `get`
             entry.error = error
+            if not isinstance(error, RetryableError):  # the cluster has answered, so the old value is known to be wrong
+                entry.value, entry.requested_s = None, None
         finally:
             entry.fetching = None
 

@@ -9,6 +9,7 @@ token's namespace.  So the page of events reads all such topics, too.  All paths
 import asyncio
 import json
 import logging
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -91,7 +92,7 @@ def _parse_record(message: TopicMessage, topic: str) -> Record | None:
         value = fields.get(name, "")
         return value if isinstance(value, str) else ""
 
-    about = " ".join(filter(None, (text("request"), text("about").strip("'"))))
+    about = " ".join(filter(None, (text("request"), _unquoted(text("about")))))
     who = text("by") or " at ".join(filter(None, (text("token"), text("address"))))
     count = fields.get("count")
     return Record(
@@ -106,8 +107,13 @@ def _parse_record(message: TopicMessage, topic: str) -> Record | None:
     )
 
 
+def _unquoted(about: str) -> str:
+    """Return a target that is only a path without its quotes.  In a longer text, they show where a name ends."""
+    return about[1:-1] if re.fullmatch("'[^']*'", about) else about
+
+
 def _parse_time(text: str) -> datetime | None:
-    """Parse the time at which a node wrote a record.  The topic has only cluster time, which stops without a leader."""
+    """Parse the time at which a node wrote a record."""
     try:
         found = datetime.fromisoformat(text)
     except ValueError:

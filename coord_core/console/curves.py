@@ -1,17 +1,12 @@
 """Charts of the last hours, from the samples that the nodes keep.  Each is an SVG, which the server draws."""
 
 import math
-from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import pairwise
 
-from msgspec.structs import replace
-
-from coord_core.health.report import ClusterReport, NodeReport
-from coord_core.protocol.locks import ExpiredSession
-from coord_core.protocol.messages import NodeStatus, Sample
+from coord_core.health.report import ClusterReport
+from coord_core.protocol.messages import Sample
 
 #: How many hours the charts cover.
 HOURS = 3
@@ -36,15 +31,6 @@ class Curve:
     since: datetime
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
-    """An event that is derived from the samples, such as a change of leader."""
-
-    when: datetime
-    text: str
-    level: str
-
-
 def merge_samples(report: ClusterReport) -> Sequence[Sample]:
     """Return one sample for each moment, in order: that of the node which was the leader then, if it still has it."""
     found: dict[int, tuple[bool, Sample]] = {}
@@ -54,27 +40,6 @@ def merge_samples(report: ClusterReport) -> Sequence[Sample]:
             if moment not in found or (led and not found[moment][0]):
                 found[moment] = led, sample
     return [sample for _, (_, sample) in sorted(found.items())]
-
-
-def expired_sessions(report: ClusterReport) -> Sequence[ExpiredSession]:
-    """Return each expired session that a node lists, with the earliest time, the oldest first."""
-    named = sorted((each for status in report.answered for each in status.expired_sessions), key=lambda each: -each.time_ms)
-    return sorted({each.session: each for each in named}.values(), key=lambda each: each.time_ms)
-
-
-def without_listed_expiries(report: ClusterReport) -> ClusterReport:
-    """Return the report with samples that count only the expired sessions that no node lists individually."""
-    times = [each.time_ms for each in expired_sessions(report)]
-
-    def reduced(status: NodeStatus) -> NodeStatus:
-        named = pairwise([0, *(bisect_right(times, sample.time_ms) for sample in status.samples)])
-        samples = (
-            replace(sample, expired=max(0, sample.expired - (after - before)))
-            for sample, (before, after) in zip(status.samples, named, strict=True)
-        )
-        return replace(status, samples=tuple(samples))
-
-    return ClusterReport(tuple(NodeReport(status.node, reduced(status), None) for status in report.answered))
 
 
 def curves(samples: Sequence[Sample]) -> Sequence[Curve]:
@@ -94,25 +59,6 @@ def curves(samples: Sequence[Sample]) -> Sequence[Curve]:
         _curve_from_samples("Sessions", "", samples, lambda sample: sample.sessions),
         _curve_from_samples("Waiting clients", "", samples, lambda sample: sample.waiting),
     )
-
-
-def changes(samples: Sequence[Sample]) -> Sequence[Change]:
-    """Return when another node became the leader, and when sessions have expired, the newest first."""
-    found = []
-    for before, sample in pairwise(samples):
-        when = datetime.fromtimestamp(sample.time_ms / 1000, UTC)
-        if sample.leader != before.leader:
-            after = f", after {before.leader}" if before.leader else ""
-            text = f"{sample.leader} leads{after}" if sample.leader else "No leader"
-            found.append(Change(when, text, "notice" if sample.leader else "error"))
-        if sample.expired:
-            text = (
-                "1 session has expired: its program was killed, or cannot reach the cluster"
-                if sample.expired == 1
-                else f"{sample.expired} sessions have expired: their programs were killed, or cannot reach the cluster"
-            )
-            found.append(Change(when, text, "warning"))
-    return found[::-1]
 
 
 def _curve_from_samples(title: str, unit: str, samples: Sequence[Sample], value_of: Callable[[Sample], float | None]) -> Curve:

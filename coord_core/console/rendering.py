@@ -7,6 +7,8 @@ characters visible.  No page has a script or a style of its own, so browsers are
 import hashlib
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -33,6 +35,14 @@ ASSETS_VERSION = hashlib.sha256(b"".join(content for content, _ in ASSETS.values
 
 #: Characters to leave unencoded: browsers do not encode them, and compare the path of a cookie literally.
 _SAFE_PATH_CHARACTERS = "/!$&'()*+,=:@"
+
+#: The age of the data of the page that is being rendered.  Macros cannot see the page's variables.
+_data_age_s = ContextVar("data_age_s", default=0.0)
+
+
+def ages_from(seconds_ago: float) -> AbstractContextManager[object]:
+    """Return a context in which `ago` counts from this long ago, for a page with stale data."""
+    return _data_age_s.set(seconds_ago)
 
 
 def render(template: str, facts: Mapping[str, Any], root_path: str) -> str:
@@ -66,8 +76,8 @@ def name(path: object) -> Markup:
 
 
 def ago(seconds: float) -> Markup:
-    """Return a duration that ends now, with the moment at which it started."""
-    return _time_element(datetime.now(UTC) - timedelta(seconds=seconds), show_duration(seconds))
+    """Return a duration that ended when the page's data was read, with the moment at which it started."""
+    return _time_element(datetime.now(UTC) - timedelta(seconds=seconds + _data_age_s.get()), show_duration(seconds))
 
 
 def moment(when: datetime) -> Markup:

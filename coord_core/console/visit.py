@@ -21,13 +21,13 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 from coord_core import typos
 from coord_core.access import Role, covering
 from coord_core.client.for_plugins import AsyncClient
-from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S, FRESH_S, Answers, Outdated
+from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S, FRESH_S, REFRESH_TIMEOUT_S, Answers, Outdated
 from coord_core.console.clients import Clients, refusal_in
 from coord_core.console.login import login_of
 from coord_core.console.menu import Menu, find_unused, menu_of
 from coord_core.console.plugins import Plugins
 from coord_core.console.receipts import Notice, forget_outcomes, notice_keys, read_notices
-from coord_core.console.rendering import link, render
+from coord_core.console.rendering import ages_from, link, render
 from coord_core.errors import (
     AuthenticationFailed,
     CoordError,
@@ -40,13 +40,12 @@ from coord_core.errors import (
 )
 from coord_core.health.document import document
 from coord_core.health.report import ClusterReport
-from coord_core.health.verdict import Verdict, judge
+from coord_core.health.verdict import Verdict, first_start_notice, judge
+from coord_core.protocol.messages import FIRST_START
 from coord_core.text import command_line
 
 #: Timeout of the status request to each node.  A node that hangs takes this long.
 STATUS_TIMEOUT_S = 1.0
-#: Pages show a cached health state up to this age, so that they do not wait for a node that hangs.
-HEALTH_USABLE_S = 4.0
 #: How long the menu is cached.
 MENU_FRESH_S = 5.0
 #: Maximum number of rendered pages that are cached for a second.
@@ -118,8 +117,8 @@ class Visit:
         self.plugins: Plugins = request.app.state.plugins
         self._answers: Answers = request.app.state.answers
         self._token, self._wait_s = token, wait_s
-        #: How long the menu waits if nothing is cached.
-        self._menu_wait_s = 0.0
+        # A page has one health state, and waits only once for a node that hangs.
+        self._health: Health | None = None
         #: Set by `read_menu`.
         self.menu = Menu()
         self.is_logged_in = bool(token)
@@ -139,28 +138,38 @@ class Visit:
             lambda: ask(self.client),
             fresh_s=fresh_s,
             usable_s=usable_s,
-            first_s=first_s,
-            wait_s=self._wait_s,
+            first_s=self._wait_s or first_s,
+            stale_s=self._wait_s or self._stale_timeout_s(first_s),
         )
         self._record_staleness(outdated)
         return answer
 
+    @property
+    def _is_cluster_answering(self) -> bool:
+        health = self._health
+        return health is not None and not health.is_outdated and (health.verdict.works or health.has_leader)
+
+    def _stale_timeout_s(self, first_s: float) -> float | None:
+        """Return how long to wait for a new response if an old one is cached.  A cluster that works is worth waiting for."""
+        if self.outdated is not None:
+            return 0.0
+        return max(first_s, REFRESH_TIMEOUT_S) if self._is_cluster_answering else None
+
     async def ask_for_menu[T](self, question: Hashable, ask: Callable[[AsyncClient], Awaitable[T]], fresh_s: float) -> T | None:
         """As `ask`, for what every page needs.  Returns None if nothing is known."""
+        first_s, stale_s = (FIRST_FETCH_TIMEOUT_S, None) if self._is_cluster_answering else (0.0, 0.0)
         try:
-            return (
-                await self._answers.get(
-                    (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=self._menu_wait_s
-                )
-            )[0]
+            answer, _ = await self._answers.get(
+                (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=first_s, stale_s=stale_s
+            )
         except CoordError:
             return None
+        return answer
 
     async def read_menu(self) -> None:
         """Read what the menu has.  Without the role `read`, the cluster would log a refusal."""
         with suppress(CoordError):
             health = await self.health()
-            self._menu_wait_s = FIRST_FETCH_TIMEOUT_S if health.verdict.works or health.has_leader else 0.0
             if health.rights.may(Role.READ):
                 of_plugins, unused = await asyncio.gather(
                     self.plugins.menu(self),
@@ -170,11 +179,13 @@ class Visit:
 
     async def health(self) -> Health:
         """Raises `Unavailable` if no node has ever answered."""
-        health, outdated = await self._answers.get(
-            (self._token, "health"), lambda: _fetch_health(self.client), usable_s=HEALTH_USABLE_S
-        )
-        self._record_staleness(outdated)
-        return replace(health, is_outdated=outdated is not None)
+        if self._health is None:
+            health, outdated = await self._answers.get(
+                (self._token, "health"), lambda: _fetch_health(self.client), stale_s=FIRST_FETCH_TIMEOUT_S
+            )
+            self._record_staleness(outdated)
+            self._health = replace(health, is_outdated=outdated is not None)
+        return self._health
 
     async def client_without_namespace(self) -> AsyncClient:
         """Return a client with the visitor's access token, for paths outside of the console's namespace."""
@@ -214,6 +225,8 @@ async def _fetch_health(client: AsyncClient) -> Health:
     if (refusal := refusal_in(report)) is not None:
         raise refusal
     if not report.answered:
+        if notice := first_start_notice(report.nodes):
+            raise Unavailable(notice)
         failed = [(each.address, each.error.message) for each in report.nodes if each.error is not None]
         reasons = [text if address in text else f"{address}: {text}" for address, text in failed]
         raise Unavailable(f"no node answers ({'; '.join(reasons)})")
@@ -305,6 +318,7 @@ async def _render_response(visit: Visit, found: Page, notices: Sequence[Notice])
         "health": health,
         "silence": silence,
         "outdated": visit.outdated,
+        "rendered_at": time.time(),
         "refresh_s": found.refresh_s,
         "path": visit.request.url.path.removeprefix(visit.request.scope.get("root_path", "")),
         "here": visit.request.url.path + (f"?{visit.request.url.query}" if visit.request.url.query else ""),
@@ -313,7 +327,8 @@ async def _render_response(visit: Visit, found: Page, notices: Sequence[Notice])
         "menu": visit.menu,
         "notices": [notice for notice in notices if notice.state],
     }
-    return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)
+    with ages_from(0.0 if visit.outdated is None else visit.outdated.age_s):
+        return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)
 
 
 def error_page(error: CoordError) -> Page:
@@ -328,8 +343,10 @@ def error_page(error: CoordError) -> Page:
             status, title = HTTPStatus.BAD_REQUEST, "This address is not valid"
         case RetryableError() | OutcomeUnknown():
             status, title = HTTPStatus.SERVICE_UNAVAILABLE, "The cluster does not answer"
-    is_waiting = status is HTTPStatus.SERVICE_UNAVAILABLE
-    return Page("trouble", {"title": title, "message": error.message, "is_waiting": is_waiting}, status=status)
+    level = "error" if status is HTTPStatus.SERVICE_UNAVAILABLE else "warning"
+    if FIRST_START in error.message:
+        title, level = "The new cluster is starting", "notice"
+    return Page("trouble", {"title": title, "message": error.message, "level": level}, status=status)
 
 
 def _redirect_to_login(request: Request, error: AuthenticationFailed, *, had_token: bool) -> Response:

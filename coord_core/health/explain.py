@@ -25,7 +25,8 @@ _END_REASON_TEXTS = {
     "released": "it released the lock",
     "cancelled": "it cancelled its request just as the lock was granted",
     "closed": "its process left a shared session, or the program or an operator closed its session",
-    "expired": "its session expired: the program died or lost its connection, or an operator ended the session",
+    "expired": "its session expired: it was not renewed in time, or was ended while no process had it",
+    "dismissed": "an operator ended its session",
     "broken": "an operator broke the lock",
     "replaced": "a later attempt of the same job took the lock",
 }
@@ -158,7 +159,7 @@ def explain_semaphore(name: str, state: SemaphoreState, lease_left_ms: int | Non
     """Explain the state of a semaphore.  `lease_left_ms`: time left on the oldest holder's lease, if known."""
     if state.limit is None:
         return f"{name} is free: nobody holds it."
-    taken = f"{name} has {state.taken} of {state.limit} permits taken" + (" (the limit is fixed)" if state.set else "")
+    taken = f"{name} has {state.taken} of {plural(state.limit, 'permit')} taken" + (" (the limit is fixed)" if state.set else "")
     waiting = _describe_waiters(state)
     if not state.holders:
         return f"{taken}; {waiting}."
@@ -180,7 +181,7 @@ def explain_barrier(name: str, state: BarrierState) -> str:
         return f"{name} is free: nobody waits at it."
     missing = state.parties - state.waiters_total
     waiters = _describe_waiters(state)
-    return f"{name} opens when {missing} more of {state.parties} have arrived; {waiters}."
+    return f"{name} opens when {missing} more of {state.parties} {'has' if missing == 1 else 'have'} arrived; {waiters}."
 
 
 def _describe_holder_or_waiter(party: LockParty | SemaphoreParty | ReadWriteParty) -> str:

@@ -13,7 +13,7 @@ majority is lost for good: it may work on behind a partition.  So no finding adv
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum
 from functools import cached_property
 
@@ -21,7 +21,7 @@ from coord_core.health.report import ClusterReport, NodeReport, is_tunnelled
 from coord_core.protocol.access import IN_FILE, ROLES_OF_PEOPLE, TokenExpiry
 from coord_core.protocol.commands import SESSIONS_MAX
 from coord_core.protocol.members import START_EMPTY
-from coord_core.protocol.messages import AWAITS_LEADER, CHECK_IT, DatabaseProblem, NodeStatus
+from coord_core.protocol.messages import ACCEPTED_ONLY, AWAITS_LEADER, CHECK_IT, FIRST_START, DatabaseProblem, NodeStatus
 from coord_core.text import command_line, show_duration
 
 #: A node with this share of its maximum number of clients is reported, and a cluster with this share of its sessions.
@@ -130,6 +130,8 @@ class Verdict:
     findings: tuple[Finding, ...]
     #: How many more node failures the cluster tolerates.
     tolerates: int
+    #: The findings that another one includes, because they have the same cause.  They are only for metrics and `of_kind`.
+    implied: tuple[Finding, ...] = ()
 
     @property
     def works(self) -> bool:
@@ -150,7 +152,7 @@ class Verdict:
         return tuple(finding for finding in self.findings if finding.level >= level)
 
     def of_kind(self, *kinds: FindingKind) -> tuple[Finding, ...]:
-        return tuple(finding for finding in self.findings if finding.kind in kinds)
+        return tuple(finding for finding in (*self.findings, *self.implied) if finding.kind in kinds)
 
 
 def judge(report: ClusterReport, now_ms: int | None = None, *, asking_connections: int = 1) -> Verdict:
@@ -162,7 +164,32 @@ def judge(report: ClusterReport, now_ms: int | None = None, *, asking_connection
     findings = [finding for check in _CHECKS for finding in check(facts)]
     findings.sort(key=lambda finding: -finding.level)
     is_working = not findings or findings[0].level < ERROR
-    return Verdict(tuple(findings), facts.spare if is_working else 0)
+    shown, implied = _merge_by_cause(facts, findings)
+    return Verdict(tuple(shown), facts.spare if is_working else 0, tuple(implied))
+
+
+def _merge_by_cause(facts: _ClusterSummary, findings: list[Finding]) -> tuple[list[Finding], list[Finding]]:
+    """Return the findings for people, in which a stopped node appears once, and those that they include."""
+    down = [each for each in findings if each.kind is FindingKind.DOWN and each.node in facts.stopped]
+    if not down:
+        return findings, []
+    outage, is_leader_down = findings[0], _unreachable_leader_name(facts) in facts.stopped
+    if outage.kind is FindingKind.NO_QUORUM or (outage.kind is FindingKind.NO_LEADER and is_leader_down):
+        reasons = ".  ".join(f"{each.node} {each.what.removeprefix('it ')}" for each in down)
+        return [replace(outage, to_do=f"{reasons}.  {outage.to_do}"), *(each for each in findings[1:] if each not in down)], down
+    no_spare = [each for each in findings if each.kind is FindingKind.NO_SPARE]
+    shown = [each for each in findings if each not in no_spare]
+    if no_spare:
+        shown[shown.index(down[0])] = replace(down[0], to_do=f"{_join_into_sentence([no_spare[0].what])}.  {down[0].to_do}")
+    return shown, no_spare
+
+
+def first_start_notice(reports: Sequence[NodeReport]) -> str:
+    """Return that a new cluster is not ready yet, and why; empty if no node says so."""
+    texts = [without_address(report.error.message, report.address) for report in reports if report.error is not None]
+    # The longest notice is that of the node that forms the cluster: it has the time that is left.
+    notice = max((text for text in texts if text.startswith(FIRST_START)), key=len, default="")
+    return f"the cluster is not ready yet: {notice}" if notice else ""
 
 
 def judge_own(status: NodeStatus) -> Verdict:
@@ -211,6 +238,13 @@ class _ClusterSummary:
         closed = {each.address for each in self.report.nodes if each.error is not None and each.error.details.get("unconnected")}
         running = {each.name for each in self.report.members if each.client_address in closed} & self.vouched_for
         return {name: why for name, why in self.silent.items() if name not in running}
+
+    @cached_property
+    def stopped(self) -> list[str]:
+        """The members that are `down`, and at whose address nothing else answers."""
+        foreign = {report.address for report in self.report.foreign}
+        names = (member.name for member in self.report.members if member.client_address not in foreign)
+        return [name for name in names if name in self.down and name not in self.unusable]
 
     @cached_property
     def lacks_quorum(self) -> bool:
@@ -295,8 +329,8 @@ def _check_availability(facts: _ClusterSummary) -> Iterator[Finding]:
         yield Finding(what, to_do, kind=FindingKind.NO_QUORUM)
     elif facts.lacks_quorum:
         yield Finding(
-            f"no quorum: {len(down)} of {len(voters)} nodes are down or cut off, so nobody can get a lock here, and programs lose "
-            "what they hold when their lease ends",
+            f"no quorum: {len(down)} of {len(voters)} nodes {'is' if len(down) == 1 else 'are'} down or cut off, so nobody can get "
+            "a lock here, and programs lose what they hold when their lease ends",
             f"Start {' or '.join(down)} again.  If they run, check the network: they may go on working behind a partition.  "
             "docs/failures.md says what to do if their data is lost",
             kind=FindingKind.NO_QUORUM,
@@ -442,7 +476,7 @@ def _steps_to_restore_tolerance(facts: _ClusterSummary) -> list[str]:
     if faulty:
         steps.append(f"correct {' and '.join(faulty)}, as another finding says")
     if catching_up := [name for name in facts.behind if name not in faulty]:
-        steps.append(f"wait until {' and '.join(catching_up)} is up to date")
+        steps.append(f"wait until {' and '.join(catching_up)} {'are' if catching_up[1:] else 'is'} up to date")
     return steps
 
 
@@ -523,6 +557,11 @@ def _check_nodes_down(facts: _ClusterSummary) -> Iterator[Finding]:
         elif name in facts.unusable:
             correct = "Give it the secret that the other nodes have, or a certificate like theirs, and check its clock"
             yield Finding(f"it runs, but cannot be verified: {why}", correct, WARNING, FindingKind.DOWN, name)
+        elif why.startswith(ACCEPTED_ONLY):
+            wake = "Check whether its process is suspended or its machine is overloaded, or restart it"
+            yield Finding(
+                f"it hangs: it accepts connections at {places[name]}, but does not answer", wake, WARNING, FindingKind.DOWN, name
+            )
         elif places[name] not in foreign:
             yield Finding(f"it does not answer at {places[name]}: {why}", to_do, WARNING, FindingKind.DOWN, name)
     for report in facts.report.nodes:
@@ -563,6 +602,8 @@ def without_address(error: str, *addresses: str) -> str:
 
 
 IS_COPY = "runs on a copy of this cluster's data, or is the original of which the others are copies"
+#: Parts of a node's errors about a peer that say no more than that the peer is down.
+_PEER_SILENCE = ("cannot be reached: ", "did not answer within", "stopped answering")
 NO_MEMBER = "no member of this cluster has this address"
 #: The message about a node that refuses an access token that other nodes accept.
 OTHER_TOKEN = (
@@ -573,13 +614,15 @@ OTHER_TOKEN = (
 def _check_unreachable_peers(facts: _ClusterSummary) -> Iterator[Finding]:
     """Yield nodes that others cannot reach, if the reason is not known from here: for example, the others refuse a certificate."""
     foreign = {report.status.node for report in facts.report.foreign if report.status is not None}
+    seen_by: dict[tuple[str, str], list[str]] = {}
     for status in facts.answered:
         for name, why in status.unreached.items():
-            if name in foreign:
-                continue
-            if (known := facts.down.get(name)) is None or known not in why:
-                level = WARNING if status is facts.leader else NOTICE
-                yield Finding(f"{status.node} cannot reach it: {why}", "", level, FindingKind.UNREACHED, name)
+            is_known = name in facts.down and any(part in why for part in (facts.down[name], *_PEER_SILENCE))
+            if name not in foreign and not is_known:
+                seen_by.setdefault((name, why), []).append(status.node)
+    for (name, why), others in seen_by.items():
+        level = WARNING if facts.leader is not None and facts.leader.node in others else NOTICE
+        yield Finding(f"{' and '.join(others)} cannot reach it: {why}", "", level, FindingKind.UNREACHED, name)
 
 
 def _check_long_outages(facts: _ClusterSummary) -> Iterator[Finding]:

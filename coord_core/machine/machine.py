@@ -590,11 +590,22 @@ class Machine:
         holders = [each for each in self._registry.resources if isinstance(each, Claims | Elections | Groups)]
         paths = (path for attachment in session.attachments.values() for each in holders for path in each.some_paths(attachment))
         held, first = tuple(dict.fromkeys(islice(paths, HELD_NAMED_MAX))), session.first
-        return ExpiredSession(session.id, None if first is None else first.owner, session.token_name, name, held)
+        return ExpiredSession(
+            session.id, None if first is None else first.owner, session.token_name, name, held, 0, self._end_cause(session)
+        )
+
+    def _end_cause(self, session: Session) -> str:
+        """Return `ExpiredSession.cause`."""
+        is_dismissed = session.first is not None and session.first.dismissed
+        if self._detached_sessions.is_handed_off(session):
+            return "request" if is_dismissed else "hold"
+        return "operator" if is_dismissed else "lease"
 
     def _end_session(self, session: Session, answer: Failed, how: str) -> None:
         self._before_change(session.attachments.values())
         self._runs.before_session_end(session, how)
+        if self._end_cause(session) == "operator":
+            self._locks.last_holders.dismissed(session.id, self._entry.time_ms)
         self._detached_sessions.ended(session)
         self._session_cleanup.end(self._sessions.end(session), answer)
         self._entry.effects.closed.append(session.id)

@@ -63,8 +63,8 @@ class LastHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     held_ms: int
     ago_ms: int
     #: How the hold ended: "released", "cancelled" (the request was cancelled after the grant), "closed" (the holder closed or left
-    #: its session), "expired" (the holder's session expired), "broken" (by an operator) or "replaced" (by a later attempt of the
-    #: same job).  Later releases may add more.
+    #: its session), "expired" (the holder's session expired), "dismissed" (an operator ended that), "broken" (by an operator) or
+    #: "replaced" (by a later attempt of the same job).  Later releases may add more.
     how: str
     #: If the lock was broken: the process that did so, and its reason.
     broken_by: Owner | None = None
@@ -299,6 +299,9 @@ class ExpiredSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     held: tuple[str, ...]
     #: When the node applied the expiry, in Unix time.  0 when it comes from the state machine, which has no wall clock.
     time_ms: int = 0
+    #: Why it has ended: "lease" (its client did not renew that), "operator", "hold" (it was handed off, and no process took it over
+    #: or extended it), or "request" (it was handed off or had promises, and an operator or its program ended it).
+    cause: str = "lease"
 
 
 class SessionRows(AnswerStruct, frozen=True, tag=121):

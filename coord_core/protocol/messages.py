@@ -267,6 +267,8 @@ CHECK_IT = "Check its memory and its disk, and that all nodes run the same relea
 AWAITS_LEADER = "has not caught up since its start, and knows no leader"
 #: The start of the refusal by a node whose new cluster waits for the leases of an earlier one.
 FIRST_START = "a new cluster waits"
+#: The start of a client's error about a node that hangs.
+ACCEPTED_ONLY = "it accepted the connection, but does not answer"
 
 
 class LostEntries(msgspec.Struct, frozen=True, array_like=True):
@@ -427,6 +429,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     _expiring_tokens: ExpiringTokens | None = None
     #: Whether the node's disk is low or full, or will be low soon.
     disk_runs_low: bool = False
+    #: When the node got to know each leader, in Unix time, and its name; an empty one for none.  Sent together with the samples.
+    leaders: tuple[tuple[int, str], ...] = ()
 
     @property
     def votes(self) -> bool:

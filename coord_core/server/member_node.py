@@ -112,6 +112,7 @@ class MemberNode:
         self._clients = Clients(config.limits, self._loop, self._status_for_clients, credentials)
         self._samples = Samples(stats)
         self._clients.samples = self._samples.latest
+        self._clients.leaders = self._samples.leaders
         self._clients.expired_sessions = stats.expired_sessions.latest
         self._peers = Peers(settings, self._known_peers.everyone(), self._loop, self._peer_disconnected, self._known_peers)
         self._peers.start()

@@ -15,6 +15,8 @@ from coord_core.server.loop_stats import LoopStats
 #: The interval between samples, and how many are kept: those of six hours.
 SAMPLE_S = 15.0
 KEPT_MAX = 1_440
+#: Maximum number of changes of the leader that are kept.
+LEADERS_MAX = 200
 #: The kinds of resources that count toward the numbers of held locks and of waiters.
 _LOCK_KINDS = ("lock", "semaphore", "read-write lock", "barrier")
 
@@ -25,6 +27,8 @@ class Samples:
     def __init__(self, stats: LoopStats) -> None:
         self._stats = stats
         self._kept: deque[Sample] = deque(maxlen=KEPT_MAX)
+        #: As `NodeStatus.leaders`.
+        self.leaders: deque[tuple[int, str]] = deque(maxlen=LEADERS_MAX)
         self._next_s = time.monotonic() + SAMPLE_S
         # The counters at the end of the last sample.
         self._commit_index: int | None = None
@@ -36,6 +40,9 @@ class Samples:
         `census`: returns, by kind of resource, how many names are in use and how many requests wait.
         """
         self._stats.expired_sessions.is_current = bool(status.leader) and not status.lag
+        leader = next((each.name for each in status.members if each.client_address == status.leader), "")
+        if not self.leaders or self.leaders[-1][1] != leader:
+            self.leaders.append((round(time.time() * 1000), leader))
         if self._commit_index is not None and time.monotonic() < self._next_s:
             return
         self._next_s = time.monotonic() + SAMPLE_S
@@ -47,7 +54,7 @@ class Samples:
             self._kept.append(
                 Sample(
                     time_ms=round(time.time() * 1000),
-                    leader=next((each.name for each in status.members if each.client_address == status.leader), ""),
+                    leader=leader,
                     commits=max(0, status.commit_index - self._commit_index),
                     commit_us=round((total_s - self._total_s) / count * 1e6) if count else -1,
                     sessions=status.sessions,

@@ -16,6 +16,7 @@ from typing import cast
 from coord_core.access.identity import CertificateNames, named_in
 from coord_core.errors import CoordError, ProtocolError, Unavailable, error_from_wire
 from coord_core.protocol.messages import MAGIC, Hello, Refused, Welcome
+from coord_core.text import error_text
 from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser
 
@@ -26,7 +27,7 @@ class NoWelcome(ConnectionError):
     """The other side closed the connection without a response to `Hello`.  `reason`: the error of the connection, if it had one."""
 
     def __init__(self, reason: Exception | None) -> None:
-        super().__init__(str(reason or "end of stream"))
+        super().__init__("end of stream" if reason is None else error_text(reason))
         self.reason = reason
 
 

@@ -24,7 +24,7 @@ _TIMEOUTS = {
     first_page: ("REFRESH_TIMEOUT_S",),
     leases: ("REQUEST_TIMEOUT_S", "_GRACE_S"),
     storing: ("REQUEST_TIMEOUT_S",),
-    visit: ("STATUS_TIMEOUT_S",),
+    visit: ("STATUS_TIMEOUT_S", "REFRESH_TIMEOUT_S", "FIRST_FETCH_TIMEOUT_S"),
 }
 
 

@@ -6,14 +6,8 @@ from msgspec.structs import replace
 
 import coord_core
 from coord_core.access import FULL_RIGHTS, Rights, Role
-from coord_core.console.curves import (
-    changes,
-    curve_of,
-    curves,
-    expired_sessions,
-    merge_samples,
-    without_listed_expiries,
-)
+from coord_core.console.curves import curve_of, curves, merge_samples
+from coord_core.console.history import changes, expired_sessions, without_listed_expiries
 from coord_core.console.rendering import _environment
 from coord_core.health.report import ClusterReport
 from coord_core.machine.base.bounds import HOST_BYTES_MAX
@@ -56,8 +50,17 @@ def test_curves_have_a_gap_where_no_node_ran():
 
 
 def test_event_list_reports_new_leaders_and_expired_sessions():
-    found = changes([sample(0), sample(1, "n2"), sample(2, "n2", expired=2), sample(3, "")])
-    assert [each.text.partition(":")[0] for each in found] == ["No leader", "2 sessions have expired", "n2 leads, after n1"]
+    leaders = ((1, ""), (2, "n1"), (3, "n2"), (4, ""), (5, "n2"))
+    found = changes(ClusterReport((node_report("n2", leaders=leaders, samples=(sample(2, expired=2),), clock_ms=0),)))
+    texts = ["n2 has started", "n1 leads", "n2 leads, after n1", "No leader", "n2 leads again"]
+    assert [each.text for each in found] == [*texts, "2 sessions have expired or been ended; no details are available"]
+
+
+def test_node_that_restarts_or_is_cut_off_adds_no_change_of_the_leader_and_moves_none():
+    steady = node_report("n1", leaders=((1, ""), (10, "n1")))
+    for leaders in (((1, ""), (11, "n1"), (20, ""), (30, "n1")), ((50, ""), (51, "n1"))):
+        found = changes(ClusterReport((steady, node_report("n2", leaders=leaders))))
+        assert [(each.time_ms, each.text) for each in found if "started" not in each.text] == [(10, "n1 leads")]
 
 
 def test_node_keeps_a_limited_number_of_metric_samples(monkeypatch):

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from coord_core.client.operators.status import ask_cluster
+from coord_core.client.session.leader_link import SILENT
 from coord_core.errors import AuthenticationFailed, Unavailable
 from coord_core.health.document import document
 from coord_core.health.report import ClusterReport, NodeReport, entries_behind
@@ -52,7 +53,7 @@ def test_lost_quorum_report_advises_a_restart_and_no_recovery() -> None:
         (error,) = found.errors
         assert error.kind is FindingKind.NO_QUORUM
         assert "2 of 3 nodes are down or cut off, so nobody can get a lock here, and programs lose what they hold" in error.what
-        assert error.to_do.startswith("Start n2 or n3 again")
+        assert "Start n2 or n3 again" in error.to_do
         assert "coord recover" not in error.text
         assert found.tolerates == 0
         assert [each.what for each in found.of_kind(FindingKind.DOWN)] == [
@@ -122,7 +123,7 @@ def test_word_of_one_follower_is_not_enough() -> None:
     """Neither to call a leader alive that another cannot reach, nor to advise a removal."""
     closed = NodeReport("n1:7400", None, Unavailable("refused", unconnected=True))
     found = verdict(closed, node_report("n2"), node_report("n3", unreached={"n1": "refused"}, unreached_ms={"n1": 10**9}))
-    assert [each.kind for each in found.findings if each.node == "n1"] == [FindingKind.DOWN]
+    assert [each.kind for each in found.of_kind(*FindingKind) if each.node == "n1"] == [FindingKind.DOWN]
 
 
 def test_node_that_is_down_is_seen_if_all_nodes_advertise_a_load_balancer() -> None:
@@ -282,7 +283,8 @@ def test_reason_why_peers_cannot_reach_a_node_is_reported() -> None:
     """The nodes see a certificate that names another host, and the client does not."""
     both = texts(verdict(node_report("n1", unreached={"n2": "n2:7400: certificate"}), unreachable_report("n2"), node_report("n3")))
     down = (
-        "n2: it does not answer at n2:7400: Connection refused.  Start it again; if it does not start, its log says "
+        "n2: it does not answer at n2:7400: Connection refused.  The cluster works, but stops if one more of its 3 nodes fails.  "
+        "Start it again; if it does not start, its log says "
         "why.  If it runs, `coord doctor` finds out why it "
         "cannot be reached"
     )
@@ -293,6 +295,25 @@ def test_reason_why_peers_cannot_reach_a_node_is_reported() -> None:
     assert known == [down]
     between = texts(verdict(node_report("n1", unreached={"n2": "n2:7400: certificate"}), node_report("n2"), node_report("n3")))
     assert between == ["n2: n1 cannot reach it: n2:7400: certificate"]
+
+
+@pytest.mark.parametrize("of_peers", ["n3:7401 cannot be reached: Connect call failed", "n3:7401 did not answer within 5 s"])
+@pytest.mark.parametrize("error", ["Connection refused", SILENT])
+def test_node_that_is_dead_or_frozen_is_one_finding(error: str, of_peers: str) -> None:
+    others = [node_report(name, unreached={"n3": of_peers}) for name in ("n1", "n2")]
+    found = verdict(*others, NodeReport("n3:7400", None, Unavailable(f"n3:7400: {error}")))
+    (finding,) = found.findings
+    assert (finding.node, finding.kind, "hangs" in finding.what) == ("n3", FindingKind.DOWN, error == SILENT)
+    assert [each.kind for each in found.implied] == [FindingKind.NO_SPARE], "an alert needs it"
+
+
+def test_outage_is_one_finding_that_names_the_dead_nodes() -> None:
+    (finding,) = verdict(node_report("n1", role="candidate", leader=""), *map(unreachable_report, ("n2", "n3"))).findings
+    assert finding.kind is FindingKind.NO_QUORUM
+    assert "n2 does not answer at n2:7400: Connection refused.  n3 does not answer at n3:7400" in finding.text
+    (finding,) = verdict(unreachable_report("n1"), node_report("n2"), node_report("n3")).findings
+    assert finding.kind is FindingKind.NO_LEADER
+    assert "n1 does not answer at n1:7400: Connection refused" in finding.text
 
 
 def test_address_in_the_url_that_belongs_to_no_member_is_reported() -> None:

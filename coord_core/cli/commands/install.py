@@ -319,10 +319,10 @@ def _restart_service(settings: Settings, config: ServerConfig) -> None:
 
 def _check_node(settings: Settings, config: ServerConfig) -> str:
     """Ask the started node and the others.  Raise an error if it cannot work; return why it may not serve programs yet."""
-    from coord_core.cli.commands.status import first_start_notice
     from coord_core.cli.own_node import url_from_files, with_secret
     from coord_core.cli.target import ask_addresses
     from coord_core.config.derived import Derived
+    from coord_core.health.verdict import first_start_notice
 
     url = with_secret(url_from_files(config), Derived(config.secrets()[0])) if config.has_secret else url_from_files(config)
     url = replace(url, addresses=tuple(dict.fromkeys((config.advertise or config.listen, *url.addresses))))

@@ -334,9 +334,9 @@ async def _find_leader(options: LockOptions, client: AsyncClient) -> None:
 
 async def _diagnose_cluster(options: LockOptions, client: AsyncClient) -> str:
     """Return why nobody can get a lock, or why the leader opens no session."""
-    from coord_core.cli.commands.status import first_start_notice, unreachable_nodes
+    from coord_core.cli.commands.status import unreachable_nodes
     from coord_core.cli.target import default_hint
-    from coord_core.health.verdict import judge
+    from coord_core.health.verdict import first_start_notice, judge
 
     while True:
         await asyncio.sleep(SURVEY_AFTER_SECONDS)

@@ -12,8 +12,17 @@ from coord_core.cli.output import console, table, write_json, write_plain
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.health.document import document, headline
 from coord_core.health.report import ClusterReport, NodeReport
-from coord_core.health.verdict import ERROR, WARNING, Finding, FindingKind, Verdict, judge, mebibytes, without_address
-from coord_core.protocol.messages import FIRST_START
+from coord_core.health.verdict import (
+    ERROR,
+    WARNING,
+    Finding,
+    FindingKind,
+    Verdict,
+    first_start_notice,
+    judge,
+    mebibytes,
+    without_address,
+)
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
@@ -133,14 +142,6 @@ def raise_if_unreachable(settings: Settings, reports: Sequence[NodeReport]) -> N
         raise CommandFailed(Exit.UNAVAILABLE, notice)
     hint = default_hint(settings) or "; check that the cluster is running; `coord doctor` finds out why it does not answer"
     raise CommandFailed(Exit.UNAVAILABLE, f"no node answers: {unreachable_nodes(reports)}{hint}")
-
-
-def first_start_notice(reports: Sequence[NodeReport]) -> str:
-    """Return that a new cluster is not ready yet, and why; empty if no node says so."""
-    texts = [without_address(report.error.message, report.address) for report in reports if report.error is not None]
-    # The longest notice is that of the node that forms the cluster: it has the time that is left.
-    notice = max((text for text in texts if text.startswith(FIRST_START)), key=len, default="")
-    return f"the cluster is not ready yet: {notice}" if notice else ""
 
 
 def unreachable_nodes(reports: Sequence[NodeReport]) -> str:

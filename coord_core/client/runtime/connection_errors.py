@@ -1,9 +1,9 @@
 """Explains in a few words why a connection could not be made, or has ended."""
 
-import os
 import ssl
 
 from coord_core.client.runtime.tls import NodeTls
+from coord_core.text import error_text
 from coord_core.wire.certificates import explain_verify_error, has_other_authority
 
 CLOSED = "the node closed the connection"
@@ -40,7 +40,4 @@ def reason_of(error: BaseException, tls: NodeTls | None = None) -> str:
         return f"TLS: {error.reason or error}"
     if isinstance(error, ConnectionResetError) and not str(error):
         return f"{CLOSED} during the TLS handshake; if it does not use TLS, write coord:// in the URL; {_MAY_NEED_CERTIFICATE}"
-    if isinstance(error, OSError) and error.strerror:
-        # Use the text of the errno, which is clearer than asyncio's. Name lookups have their own, negative error numbers.
-        return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-    return str(error) or type(error).__name__
+    return error_text(error)

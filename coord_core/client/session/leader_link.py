@@ -33,7 +33,7 @@ from coord_core.client.session.settings import SessionConfig
 from coord_core.client.token import Token
 from coord_core.client.url import shown_address
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import CLIENT, FIRST_START, Hello, Refused, Welcome, make_hello
+from coord_core.protocol.messages import ACCEPTED_ONLY, CLIENT, FIRST_START, Hello, Refused, Welcome, make_hello
 from coord_core.protocol.unions import Command, Query
 from coord_core.protocol.upgrades.optional_fields import without_optional_fields
 from coord_core.protocol.upgrades.versions import FIRST, TABLE
@@ -62,7 +62,7 @@ _PERMANENT_REFUSALS = frozenset({"AuthenticationFailed", "WrongCluster", "Unsupp
 _KNOWN_VERSION_MIN = 6
 
 #: The error text for a node that has accepted the connection, and sends nothing.
-SILENT = "it accepted the connection, but does not answer: it hangs, or this is not the port of a coord node (usually 7400)"
+SILENT = f"{ACCEPTED_ONLY}: it hangs, or this is not the port of a coord node (usually 7400)"
 
 #: While no node answers, the TLS handshake timeout and the delay before the next attempt are doubled, at most this many times.
 _TIMEOUT_DOUBLINGS_MAX = 2

@@ -43,12 +43,12 @@ async def overview(visit: Visit) -> Page:
     leader = health.report.leader
     behind = {} if leader is None else {each.name: entries_behind(leader, each) for each in health.report.members}
     nodes = health.document["nodes"]
-    samples = await samples_of(visit)
+    samples = await _result_or_none(samples_of(visit))
     facts = {
         "nodes": nodes,
         "sessions": max((status.sessions for status in health.report.answered), default=0),
         "behind": {node["name"]: behind.get(node["name"]) for node in nodes},
-        "curves": curves(merge_samples(samples)),
+        "curves": () if samples is None else curves(merge_samples(samples)),
         "hours": HOURS,
         "topics": topics,
         "problems": problems,

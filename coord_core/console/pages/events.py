@@ -1,4 +1,4 @@
-"""The page Events: the audit log, if the cluster publishes it, and the events that the nodes' samples show."""
+"""The page Events: the audit log, if the cluster publishes it, and what the nodes remember."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -7,10 +7,12 @@ from starlette.routing import Route
 
 from coord_core.access import Role
 from coord_core.client.for_plugins import AsyncClient
+from coord_core.console.answers import FRESH_S
 from coord_core.console.audit import CONSOLE, RECORDS_MAX, Record, read_newest_records, readable_topics
-from coord_core.console.curves import HOURS, changes, expired_sessions, merge_samples, without_listed_expiries
+from coord_core.console.curves import HOURS
+from coord_core.console.history import changes, expired_sessions, started_ms
 from coord_core.console.visit import STATUS_TIMEOUT_S, Page, Rights, Visit, page
-from coord_core.errors import CoordError
+from coord_core.errors import CoordError, Unavailable
 from coord_core.health.report import ClusterReport
 
 #: Seconds for which the nodes' metric samples are cached.  Nodes take one every 15 s.
@@ -19,19 +21,22 @@ SAMPLES_FRESH_S = 5.0
 TOPICS_FRESH_S = 10.0
 
 
-async def samples_of(visit: Visit) -> ClusterReport:
+async def samples_of(visit: Visit, fresh_s: float = SAMPLES_FRESH_S) -> ClusterReport:
     """Return the status of the nodes with their samples."""
 
     async def ask(client: AsyncClient) -> ClusterReport:
-        return await client.status(STATUS_TIMEOUT_S, samples=HOURS * 3600)
+        report = await client.status(STATUS_TIMEOUT_S, samples=HOURS * 3600)
+        if not report.answered:
+            raise Unavailable("no node answers")
+        return report
 
-    return await visit.ask("samples", ask, fresh_s=SAMPLES_FRESH_S)
+    return await visit.ask("samples", ask, fresh_s=fresh_s)
 
 
 @page
 async def events(visit: Visit) -> Page:
     topic, only = visit.request.app.state.audit_topic, visit.given("only")
-    samples, rights = await samples_of(visit), (await visit.health()).rights
+    rights, samples = (await visit.health()).rights, await samples_of(visit, FRESH_S)
     records: Sequence[Record] = ()
     is_cut, trouble = False, ""
     if rights.may(Role.READ):
@@ -39,11 +44,12 @@ async def events(visit: Visit) -> Page:
             records, is_cut = await _read_audit_records(visit, rights)
         except CoordError as error:
             trouble = error.message
-    happened: list[tuple[datetime, str, object]] = [
-        *((each.when, "change", each) for each in changes(merge_samples(without_listed_expiries(samples)))),
-        *((datetime.fromtimestamp(each.time_ms / 1000, UTC), "expiry", each) for each in expired_sessions(samples)),
-        *((each.when, "record", each) for each in records if not only or each.is_refusal),
-    ]
+    start_ms = max(status.clock_ms for status in samples.answered) - HOURS * 3_600_000
+    happened: list[tuple[datetime, str, object]] = [(each.when, "record", each) for each in records if not only or each.is_refusal]
+    if not only:
+        happened += [(_moment(each.time_ms), "change", each) for each in changes(samples) if each.time_ms >= start_ms]
+        happened += [(_moment(each.time_ms), "expiry", each) for each in expired_sessions(samples)]
+    known_ms = min(map(started_ms, samples.answered))
     facts = {
         "happened": sorted(happened, key=lambda each: each[0], reverse=True)[:RECORDS_MAX],
         "total": len(happened),
@@ -55,8 +61,13 @@ async def events(visit: Visit) -> Page:
         "trouble": trouble,
         "only": only,
         "hours": HOURS,
+        "known_since": _moment(known_ms) if known_ms > start_ms else None,
     }
     return Page("events", facts, refresh_s=5)
+
+
+def _moment(time_ms: int) -> datetime:
+    return datetime.fromtimestamp(time_ms / 1000, UTC)
 
 
 async def _read_audit_records(visit: Visit, rights: Rights) -> tuple[Sequence[Record], bool]:

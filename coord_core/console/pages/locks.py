@@ -70,17 +70,7 @@ async def _result_variables(visit: Visit, found: SearchResult, queues: Sequence[
 async def lock(visit: Visit) -> Page:
     """Show one lock: its holder, the queue, and what would free it."""
     name = visit.given("name")
-
-    async def read(client: AsyncClient) -> tuple[Any, int | None, float | None]:
-        """The last one is the time left of its pause; None for a rate limiter, for which parked work can wait, too."""
-        try:
-            return *await fetch_any_lock_state(client, name, LISTED_MAX), await fetch_pause_left_s(client, name)
-        except WrongType as error:
-            if error.details.get("type") != "rate limiter":
-                raise
-            return LockState(None, (), 0), None, None
-
-    state, left_ms, paused_s = await visit.ask(("lock", name), read)
+    state, left_ms, read_facts = await visit.ask(("lock", name), lambda client: _read_lock(client, name))
     kind = kind_of(state)
     holders = [state.holder] if kind == "lock" and state.holder is not None else getattr(state, "holders", ())
     sessions = {}
@@ -106,16 +96,14 @@ async def lock(visit: Visit) -> Page:
         "holders": holders,
         "holders_total": getattr(state, "holders_total", len(holders)),
         "session": sessions.get(holders[0].session) if holders else None,
-        "last": _describe_last_holder(getattr(state, "last", None), visit),
-        "sentence": f"{name} is a rate limiter: nobody holds it." if paused_s is None else explain(name, state, left_ms),
-        "pause": explain_pause(paused_s) if paused_s else "",
+        **read_facts,
         "remedy": what_frees(state, left_ms),
         "left_s": None if left_ms is None else left_ms / 1000,
         "work": visit.plugins.work_at(name),
         "is_internal": visit.plugins.is_internal(name),
         "notes": await visit.plugins.lock(visit, name, labels),
         "titles": await visit.plugins.titles(visit, [(name, label) for label in labels]),
-        "command": _command_for(visit, name, state, is_rate_limiter=paused_s is None),
+        "command": _command_for(visit, name, state, is_rate_limiter=read_facts["is_rate_limiter"]),
     }
     return Page("lock", facts)
 
@@ -126,11 +114,24 @@ def _command_for(visit: Visit, name: str, state: Any, *, is_rate_limiter: bool) 
     return visit.command("coord locks why" if is_free(state) else "coord locks show", name)
 
 
-def _describe_last_holder(last: LastHolder | None, visit: Visit) -> Mapping[str, Any] | None:
+async def _read_lock(client: AsyncClient, name: str) -> tuple[Any, int | None, Mapping[str, Any]]:
+    """Return the state, the rest of the holder's lease, and the facts with times of day, which must not move in the cache."""
+    try:
+        state, left_ms = await fetch_any_lock_state(client, name, LISTED_MAX)
+    except WrongType as error:
+        if error.details.get("type") != "rate limiter":  # parked work can wait for one, too
+            raise
+        sentence = f"{name} is a rate limiter: nobody holds it."
+        return LockState(None, (), 0), None, {"last": None, "sentence": sentence, "pause": "", "is_rate_limiter": True}
+    facts = {"last": _describe_last_holder(getattr(state, "last", None)), "sentence": explain(name, state, left_ms)}
+    paused_s = await fetch_pause_left_s(client, name)
+    return state, left_ms, {**facts, "pause": explain_pause(paused_s) if paused_s else "", "is_rate_limiter": False}
+
+
+def _describe_last_holder(last: LastHolder | None) -> Mapping[str, Any] | None:
     if last is None:
         return None
-    age_s = 0.0 if visit.outdated is None else visit.outdated.age_s
-    until = datetime.now(UTC) - timedelta(seconds=age_s, milliseconds=last.ago_ms)
+    until = datetime.now(UTC) - timedelta(milliseconds=last.ago_ms)
     return {"holder": last, "since": until - timedelta(milliseconds=last.held_ms), "until": until, "end": how_it_ended(last)}
 
 

@@ -11,6 +11,7 @@ const pause = document.getElementById("pause");
 const everyMs = Number(document.body.dataset.refresh) * 1000;
 let paused = sessionStorage.getItem("paused") === "1";
 let timer = 0;
+let loadedAt = new Date();
 
 // --- times: the server writes UTC, and visitors read their own time, with its zone -------------------------------------------------
 
@@ -151,6 +152,22 @@ function mergeNotices(page, asked) {
   return old;
 }
 
+function showAge(why) {
+  const format = loadedAt.toDateString() === new Date().toDateString() ? today : otherDay;
+  offline.textContent = `This page is not up to date, because ${why}. It is from ${format.format(loadedAt)}.`;
+  offline.hidden = false;
+}
+
+// The visitor is back from another tab or page.  Until the console answers, the page says that it is old.
+function resume() {
+  if (isLive() && !document.hidden) {
+    if (Date.now() - loadedAt > 2 * everyMs) showAge("it is still being updated");
+    refresh();
+  } else {
+    plan();
+  }
+}
+
 async function refresh() {
   try {
     const asked = waitingNotices();
@@ -166,12 +183,14 @@ async function refresh() {
       updateChildren(main, page.getElementById("main"));
       updateChildren(document.querySelector("footer p"), page.querySelector("footer p"));
       document.title = page.title;
+      loadedAt = new Date();
     } else if (asked.length) { // a form, or a paused page: only its notices change
       update(document.getElementById("receipt"), notices);
       offline.hidden = true;
+      showPause();
     }
   } catch (error) {
-    offline.hidden = false;
+    showAge("the console does not answer");
   }
   plan();
 }
@@ -209,6 +228,7 @@ function showPause() {
   pause.hidden = !everyMs;
   pause.setAttribute("aria-pressed", String(paused));
   pause.textContent = paused ? "Updates are paused" : "Pause updates";
+  if (everyMs && paused) showAge("updates are paused");
 }
 
 pause.addEventListener("click", () => {
@@ -217,7 +237,9 @@ pause.addEventListener("click", () => {
   showPause();
   if (paused) plan(); else refresh();
 });
-document.addEventListener("visibilitychange", () => { if (document.hidden || paused || !everyMs) plan(); else refresh(); });
+document.addEventListener("visibilitychange", resume);
+// The back button can restore a page as it was.  A form or a paused page would stay so.
+window.addEventListener("pageshow", event => { if (event.persisted && !isLive()) location.reload(); });
 
 decorate(document);
 showPause();

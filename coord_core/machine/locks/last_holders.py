@@ -7,6 +7,8 @@ Every release adds a record, so `add` only stores references.  It keeps no claim
 all its answers in memory.
 """
 
+import math
+
 import msgspec
 
 from coord_core.machine.base.bounds import LAST_HOLDERS_KEPT
@@ -32,18 +34,26 @@ class _Hold(msgspec.Struct, gc=False):
 class LastHolders:
     """Remembers the last holders of at least LAST_HOLDERS_KEPT recently released locks, and of fewer than twice as many."""
 
-    __slots__ = ("newer", "older")
+    __slots__ = ("_dismissed", "newer", "older")
 
     def __init__(self) -> None:
         #: Two generations of records, by path.  When `newer` is full, it replaces `older`, so a release needs no LRU bookkeeping.
         self.newer: dict[str, _Hold] = {}
         self.older: dict[str, _Hold] = {}
+        # When each of the last sessions that an operator has ended did end.
+        self._dismissed: dict[SessionId, int] = {}
 
     def add(self, claim: Claim, now_ms: int, how: str, broken: LockBroken | None = None) -> None:
         """Record that a hold ends now.  `how`: see `LastHolder.how`."""
         self.newer[claim.path] = _Hold(claim.attachment.session, claim.owner, claim.token, claim.since_ms, now_ms, how, broken)
         if len(self.newer) >= LAST_HOLDERS_KEPT:
             self.newer, self.older = {}, self.newer
+
+    def dismissed(self, session: SessionId, now_ms: int) -> None:
+        """Record that a session ends now because of an operator."""
+        self._dismissed[session] = now_ms
+        if len(self._dismissed) > LAST_HOLDERS_KEPT:
+            del self._dismissed[next(iter(self._dismissed))]
 
     def opened(self, broken: LockBroken) -> None:
         """Record that an operator has opened a closed lock."""
@@ -59,4 +69,6 @@ class LastHolders:
         held_ms = max(hold.until_ms - hold.since_ms, entry.age_ms(hold.since_ms) - ago_ms)
         by, reason = (None, "") if hold.broken is None else (hold.broken.by, hold.broken.reason)
         opened = (None, "") if hold.opened is None else (hold.opened.by, hold.opened.reason)
-        return LastHolder(hold.session, hold.owner, hold.token, held_ms, ago_ms, hold.how, by, reason, *opened)
+        is_dismissed = hold.how in ("expired", "closed") and self._dismissed.get(hold.session, math.inf) <= hold.until_ms
+        how = "dismissed" if is_dismissed else hold.how
+        return LastHolder(hold.session, hold.owner, hold.token, held_ms, ago_ms, how, by, reason, *opened)

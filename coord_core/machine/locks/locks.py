@@ -147,7 +147,7 @@ _decode = msgspec.msgpack.Decoder(list[LockRow]).decode
 
 
 class Locks(Claims[Lock]):
-    __slots__ = ("_due", "_last_holders", "_revocations", "_streams", "last_runs")
+    __slots__ = ("_due", "_revocations", "_streams", "last_holders", "last_runs")
 
     noun = "lock"
     named = Lock
@@ -156,7 +156,7 @@ class Locks(Claims[Lock]):
         super().__init__(context)
         self._streams = context.streams
         self._revocations = context.revocations
-        self._last_holders = LastHolders()
+        self.last_holders = LastHolders()
         self.last_runs = LastRuns()
         # The closed locks whose waiting period has ended in the current log entry.
         self._due: list[tuple[str, Closure]] = []
@@ -288,7 +288,7 @@ class Locks(Claims[Lock]):
             return failures.invalid("wait", f"{operation.path} is closed: to open it now, break it without waiting")
         if holder is None:
             lock.broken = broken
-            self._last_holders.opened(broken)
+            self.last_holders.opened(broken)
             self._reopen_lock(operation.path, lock)
         elif not operation.waits:
             lock.broken = broken
@@ -354,9 +354,9 @@ class Locks(Claims[Lock]):
     def _record_last_holder(self, lock: Lock, claim: Claim, how: str) -> None:
         """Record how the holder's claim ends.  If an operator has broken the lock, that is the reason."""
         if lock.broken is None or lock.broken.token != claim.token:
-            self._last_holders.add(claim, self._entry.time_ms, how)
+            self.last_holders.add(claim, self._entry.time_ms, how)
         else:
-            self._last_holders.add(claim, self._entry.time_ms, "broken", lock.broken)
+            self.last_holders.add(claim, self._entry.time_ms, "broken", lock.broken)
             self._revocations.remove(claim.attachment, claim.path)
 
     def _grant_next_or_remove(self, path: str, lock: Lock) -> None:
@@ -483,7 +483,7 @@ class Locks(Claims[Lock]):
         return ListedLock(path, Lock.kind, 1, int(holder is not None), holder, len(queue(lock)), self._describe_closure(lock))
 
     def _query_info(self, query: LockInfo) -> LockState | Failed:
-        state = self._current_state(query.path, query.waiters_max, self._last_holders.of(query.path, self._entry), query.skip)
+        state = self._current_state(query.path, query.waiters_max, self.last_holders.of(query.path, self._entry), query.skip)
         if isinstance(state, LockState) and self._entry.awaited_locks.is_awaited(query.path):
             return msgspec.structs.replace(state, has_parked=True)
         return state

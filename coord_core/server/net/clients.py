@@ -14,7 +14,7 @@ import asyncio
 import itertools
 import logging
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -104,6 +104,8 @@ class Clients:
         self.status = status
         #: Returns the samples of the last so many milliseconds.
         self.samples: Callable[[int], tuple[Sample, ...]] = lambda _: ()
+        #: The recent leaders, as `NodeStatus.leaders`.
+        self.leaders: Iterable[tuple[int, str]] = ()
         #: Returns the recently expired sessions that a client may see.
         self.expired_sessions: Callable[[int, Rights], tuple[ExpiredSession, ...]] = lambda *_: ()
         self._clients: dict[int, ClientConnection] = {}
@@ -331,7 +333,10 @@ class ClientConnection:
         most = max(range(len(asked)), key=lambda at: asked[at].samples_ms)
         ms = asked[most].samples_ms
         answers[most] = msgspec.structs.replace(
-            answers[most], samples=self._clients.samples(ms), expired_sessions=self._clients.expired_sessions(ms, rights)
+            answers[most],
+            samples=self._clients.samples(ms),
+            expired_sessions=self._clients.expired_sessions(ms, rights),
+            leaders=tuple(self._clients.leaders) if ms > 0 else (),
         )
         # The list of access tokens is large, too.
         if (first := asked[0].access_from) is not None and rights.are_full:

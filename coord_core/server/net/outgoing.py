@@ -13,6 +13,7 @@ from coord_core.config import parse_address
 from coord_core.errors import AuthenticationFailed, CoordError, Unavailable
 from coord_core.protocol.messages import Hello, Welcome
 from coord_core.server.auth.credentials import Credentials, Login
+from coord_core.text import error_text
 from coord_core.wire.certificates import explain_verify_error, has_other_authority
 from coord_core.wire.greeting import NoWelcome, OutgoingConnection, greet
 from coord_core.wire.happy_eyeballs import connect_socket
@@ -100,8 +101,7 @@ async def _connect(
             f"{failed}; if that node does not use TLS, set tls.cert, tls.key and tls.ca there, or the secret", tls=True
         ) from error
     except (OSError, ValueError) as error:  # ValueError means that the host name is invalid for `getaddrinfo` or TLS
-        why = getattr(error, "strerror", None) or error
-        raise Unavailable(f"{address} cannot be reached: {why}") from error
+        raise Unavailable(f"{address} cannot be reached: {error_text(error)}") from error
 
 
 def no_answer_error(address: str, seconds: float) -> Unavailable:

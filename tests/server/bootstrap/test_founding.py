@@ -6,10 +6,10 @@ import time
 import pytest
 
 from coord_core import connect_async
-from coord_core.cli.commands.status import first_start_notice
 from coord_core.client.operators.status import ask_cluster
 from coord_core.client.url import parse_url
 from coord_core.errors import InvalidRequest
+from coord_core.health.verdict import first_start_notice
 from coord_core.protocol.messages import Refused
 from coord_core.server.bootstrap import joining
 from coord_core.server.founding import SAFE, Founding

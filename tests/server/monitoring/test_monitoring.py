@@ -49,7 +49,7 @@ async def test_node_is_ready_when_it_belongs_to_a_cluster_that_has_a_leader(node
     await until_async(lambda: not first.status().leader and first.status().unreached, "no leader")
     status, ready = await get(first, "/readyz")
     assert status == 503
-    assert "\nleader: no quorum: 1 of 2 nodes are down or cut off, so nobody can get a lock" in ready
+    assert "\nleader: no quorum: 1 of 2 nodes is down or cut off, so nobody can get a lock" in ready
     assert (await metrics(first, kind="no_quorum", level="error", about=""))["coord_findings"] == 1
     assert (await metrics(first))["coord_raft_has_leader"] == 0
 
@@ -202,7 +202,7 @@ async def test_page_shows_lock_holders_and_escapes_their_labels(nodes: Nodes) ->
     await nodes.stop("n2")
     await until_async(lambda: not server.status().leader and server.status().unreached, "no leader")
     _, page = await get(server, "/")
-    assert "no quorum: 1 of 2 nodes are down or cut off, so nobody can get a lock here, and programs lose what they hold" in page
+    assert "no quorum: 1 of 2 nodes is down or cut off, so nobody can get a lock here, and programs lose what they hold" in page
     assert "/jobs/nightly" in page
 
 

@@ -42,15 +42,18 @@ from coord_core.health.verdict import (
     CERTIFICATE_DAYS,
     CLUSTER_KINDS,
     ERROR,
+    NOTICE,
     OTHER_TOKEN,
     WARNING,
     Finding,
     FindingKind,
     Level,
     database_finding,
+    first_start_notice,
 )
+from coord_core.protocol.messages import FIRST_START
 from coord_core.storage.disk_space import DiskSpaceLimits
-from coord_core.text import user_name
+from coord_core.text import plural, user_name
 
 #: Clock differences below this many seconds are harmless, and are not reported.
 DIFFERENCE_S_MAX = 5.0
@@ -136,11 +139,14 @@ def _check_ports(facts: Facts) -> Iterator[CheckResult]:
     """Does a node of coord answer at each address, and if not, what is in the way?"""
     answering = []
     afar = [endpoint for endpoint in facts.endpoints if facts.is_behind_tunnel(endpoint)]
+    # A node that is down has two closed ports, and gets one finding.
+    closed = {facts.member_at(each) for each in facts.endpoints if not each.is_open and not each.for_nodes} - {"", *facts.running}
     for endpoint in facts.endpoints:
         if not endpoint.connections or endpoint in afar:
             continue  # the check of host names reports an address that does not resolve
         if not endpoint.is_open:
-            yield _closed_port_finding(facts, endpoint)
+            if not (endpoint.for_nodes and facts.member_at(endpoint) in closed):
+                yield _closed_port_finding(facts, endpoint)
         elif fault := _response_finding(facts, endpoint):
             yield fault
         else:
@@ -193,6 +199,8 @@ def _response_finding(facts: Facts, endpoint: ExaminedAddress) -> Finding | None
     error = None if report is None else report.error
     if isinstance(error, AuthenticationFailed) or (error is not None and error.details.get("certificate")):
         return None  # the checks of the access token and of TLS report this error
+    if error is not None and FIRST_START in error.message:
+        return None  # the check of the quorum reports this once
     if listener is None or error is None:
         return Finding(f"{where} accepts connections, but has not answered in time", _NO_RESPONSE_ADVICE, _node_down_level(facts))
     if listener.speaks == "http":
@@ -292,14 +300,16 @@ def _check_clocks(facts: Facts) -> Iterator[CheckResult]:
 def _check_quorum(facts: Facts) -> Iterator[CheckResult]:
     """Are enough nodes up for a quorum, and how many more may fail?"""
     if facts.verdict is None:
+        if notice := first_start_notice(facts.cluster.nodes):
+            yield Finding(notice, "That is normal: wait until this time is over", NOTICE)
         return
-    findings = facts.verdict.of_kind(*CLUSTER_KINDS)
+    findings = [each for each in facts.verdict.findings if each.kind in CLUSTER_KINDS]
     yield from findings
     if not findings:
         voters = () if any(status.engine for status in facts.cluster.answered) else facts.cluster.voters
         up = sum(not voters or name in voters for name in facts.running)
-        more = f"{facts.verdict.tolerates} more may fail" if len(facts.cluster.members) > 1 else "it is the only one"
-        yield Passed(f"{up} of {len(voters) or up} nodes are up; {more}")
+        more = f"{facts.verdict.tolerates or 'no'} more may fail" if len(facts.cluster.members) > 1 else "it is the only one"
+        yield Passed(f"{up} of {plural(len(voters) or up, 'node')} {'is' if up == 1 else 'are'} up; {more}")
 
 
 def _check_nodes(facts: Facts) -> Iterator[CheckResult]:

@@ -112,10 +112,11 @@ async def test_nodes_that_are_down_count_against_the_quorum(three_nodes: Nodes, 
     await nodes.leader()
     await until_async(lambda: all("n3" in server.status().unreached_ms for server in nodes.running.values()))
     facts = await examined(url)
-    assert findings(facts, "quorum") == ["the cluster works, but stops if one more of its 3 nodes fails.  Start n3"]
+    assert (len(findings(facts, "ports")), findings(facts, "nodes"), findings(facts, "quorum")) == (1, [], [])
+    assert passed_texts(facts, "quorum") == ["2 of 3 nodes are up; no more may fail"]
     monkeypatch.setattr(verdict, "AWAY_MS_MAX", -1)
-    assert "n3: no node has reached it for" in findings(facts, "quorum")[1]
-    assert "coord members remove n3" in findings(facts, "quorum")[1]
+    assert "n3: no node has reached it for" in findings(facts, "quorum")[0]
+    assert "coord members remove n3" in findings(facts, "quorum")[0]
 
     await nodes.stop("n2")
     (found, *_) = findings(await examined(url), "quorum")

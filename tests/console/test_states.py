@@ -1,0 +1,88 @@
+"""The core's pages say what is so: why a session has ended, who is ahead in a queue, and what is wrong with a node."""
+
+import asyncio
+import json
+import re
+
+import pytest
+
+import coord_core
+from coord_core.console import rendering
+from coord_core.protocol.commands import CloseSession
+from coord_core.server.founding import Founding
+from tests.support.servers import Nodes, RawClient
+from tests.support.waiting import until_async
+
+
+async def test_pages_say_whether_an_operator_has_ended_a_session(nodes: Nodes, open_console):
+    (server,) = await nodes.cluster("n1")
+    raw = await RawClient.connect_and_greet(server.client_address)
+    ended, silent = await raw.open_session(1_000), await raw.open_session(1_000)
+    await raw.lock(ended, 1, "/job")
+    await raw.do(CloseSession(ended.session, gently=True))
+    await until_async(lambda: not server.status().sessions, "the end of both sessions")
+    await raw.close()
+    browser = open_console()
+    events = (await browser.get("/events")).text
+    assert re.search(rf"Session {ended.session} was ended with /job .{{0,60}} An operator ended it", events)
+    assert f"Session {silent.session} has expired" in events
+    assert events.count("not renewed") == 1
+    assert "How it endedAn operator ended its session." in (await browser.get("/locks/show?name=/job")).text
+
+
+async def test_events_say_since_when_they_are_known(nodes: Nodes, open_console):
+    await nodes.cluster("n1")
+    events = (await open_console().get("/events")).text
+    assert "n1 has started" in events
+    assert "have not run for longer" in events
+    assert "last 3 hours" not in events
+
+
+async def test_events_keep_the_quotes_of_a_longer_text(nodes: Nodes, open_console):
+    await nodes.cluster("n1")
+    async with coord_core.connect_async(nodes.url()) as client:
+        for about in ("group 'billing' of '/orders'", "'/job'"):
+            await client.topic("/audit").publish(json.dumps({"event": "moved", "node": "n1", "about": about}).encode())
+    events = (await open_console().get("/events")).text
+    assert "Moved group 'billing' of '/orders'" in events
+    assert "Moved /job" in events
+
+
+async def test_first_waiter_has_nobody_before_it(nodes: Nodes, open_console):
+    (server,) = await nodes.cluster("n1")
+    async with coord_core.connect_async(nodes.url()) as holder, coord_core.connect_async(nodes.url(), label="report") as other:
+        await holder.lock("/job").acquire()
+        waiting = asyncio.ensure_future(other.lock("/job").acquire())
+        await until_async(lambda: server._member_node._loop.census()[1].get("lock"), "a waiter")
+        assert 'data-label="before it">0<' in (await open_console().get("/locks?q=report")).html
+        waiting.cancel()
+
+
+@pytest.mark.more
+async def test_dead_node_is_one_finding_in_plain_words(nodes: Nodes, open_console):
+    await nodes.cluster("n1", "n2", "n3")
+    browser = open_console()
+    await nodes.stop("n3")
+    await nodes.leader()
+    await until_async(lambda: all("n3" in server.status().unreached for server in nodes.running.values()))
+    page = await browser.get("/")
+    assert page.html.partition('class="findings"')[2].partition("</ul>")[0].count("<li>") == 1
+    assert all(server.status().unreached["n3"].endswith(": Connection refused") for server in nodes.running.values())
+
+
+async def test_first_start_of_a_cluster_is_no_error(nodes: Nodes, open_console):
+    await nodes.start("n1", init=True, founders=("n1",), founding=Founding(3_600, skips_old_tokens=False))
+    browser = open_console()
+    for path in ("/", "/events"):
+        page = await browser.get(path)
+        assert "The new cluster is starting" in page.text
+        assert "headline notice" in page.html
+
+
+def test_start_of_an_age_does_not_move_while_old_data_is_shown():
+    def start() -> str:
+        return re.search('datetime="(....)', rendering.ago(0))[1]
+
+    with rendering.ages_from(400 * 86_400):
+        old = start()
+    assert old < start()
