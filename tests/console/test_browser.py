@@ -126,6 +126,7 @@ def test_pages_are_accessible(cluster: Dev, url: str, page):
         client.topic("/orders").publish(b"4711")
         client.parking("/mail/lot").park("alice", "digest-1", b"send it", lock="/jobs/nightly")
         shown = ("/locks/show?name=/jobs/nightly", "/groups/show?name=/workers", "/elections/show?name=/scheduler")
+        shown += ("/topics/message?name=/orders&offset=0", "/locks?q=orders")
         shown += ("/topics/show?name=/orders", f"/sessions/show?session={client.session.session_id}")
         for path in (
             *PAGES,
@@ -230,3 +231,16 @@ def test_notice_changes_from_waiting_to_the_outcome_on_each_open_page(cluster: D
     with page.expect_response(lambda response: "x-refresh" in response.request.headers):
         pass
     assert "was taken from" in page.inner_text("#receipt"), "the outcome stays while the page refreshes"
+
+
+@pytest.mark.more
+def test_message_is_opened_by_its_number_and_keeps_its_white_space(cluster: Dev, url: str, page):
+    with coord_core.connect(cluster.url) as client:
+        for payload in (b"a  b\n c\t" + b"x" * 3_000 + b" END", b"newer"):
+            client.topic("/spaced").publish(payload)
+    page.goto(f"{url}/topics/show?name=/spaced")
+    page.fill("#offset", "0")
+    page.click("button:has-text('Open')")
+    page.locator("h1", has_text="Message 0").wait_for()
+    assert page.inner_text(".payload") == "a  b↵\n c\\x09" + "x" * 3_000 + " END"
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

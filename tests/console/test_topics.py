@@ -129,7 +129,7 @@ async def test_next_message_of_a_group_exists(browser: Browser, client: AsyncCli
 @pytest.mark.parametrize("kind", ["task-received", "task-sent", "task-failed"])
 async def test_arguments_of_a_task_are_shown_only_on_request(browser: Browser, client: AsyncClient, kind: str):
     event = {"type": kind, "uuid": "t0", "args": "('swordfish',)", "exception": "KeyError('swordfish')"}
-    await client.topic("/events").publish(json.dumps(event).encode())
+    await client.topic("/events").publish(json.dumps(event).encode(), {"error": repr(event)})
     pages = await crawl(browser, "/topics/show?name=/events")
     assert not [url for url, page in pages.items() if "swordfish" in page.answer.html or "73 77 6f" in page.answer.html]
     assert "left out" in pages["/topics/show?name=/events"].answer.text

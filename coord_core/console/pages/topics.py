@@ -20,8 +20,8 @@ from coord_core.errors import NotFound
 from coord_core.protocol.topics import LATEST
 from coord_core.text import is_binary
 
-#: Messages per page, and the maximum number of bytes that it shows of each.
-MESSAGES, LISTED_BYTES_MAX = 20, 2_000
+#: Messages per page, and the maximum number of bytes that it shows of a text, and of binary data, whose escapes take more room.
+MESSAGES, LISTED_TEXT_MAX, LISTED_BINARY_MAX = 20, 2_000, 512
 
 _OFFSET = re.compile(r"[0-9]{1,18}")
 
@@ -108,13 +108,15 @@ async def message(visit: Visit) -> Page:
 
 def _shown(found: TopicMessage, payload: bytes) -> ShownMessage:
     is_redacted = payload != found.payload
-    return ShownMessage(found.offset, found.published_at, found.key, found.headers, payload, len(found.payload), is_redacted)
+    headers = {} if is_redacted else found.headers  # a dead letter's have the exception of its handler, which can quote the event
+    return ShownMessage(found.offset, found.published_at, found.key, headers, payload, len(found.payload), is_redacted)
 
 
 def _shortened(shown: ShownMessage) -> ShownMessage:
-    if len(shown.payload) <= LISTED_BYTES_MAX:
+    bytes_max = LISTED_BINARY_MAX if is_binary(shown.payload) else LISTED_TEXT_MAX
+    if len(shown.payload) <= bytes_max:
         return shown
-    return replace(shown, payload=start_of(shown.payload, LISTED_BYTES_MAX), digest=hashlib.sha256(shown.payload).hexdigest()[:12])
+    return replace(shown, payload=start_of(shown.payload, bytes_max), digest=hashlib.sha256(shown.payload).hexdigest()[:12])
 
 
 def _no_topic_error(name: str) -> NotFound:

@@ -30,7 +30,7 @@ _SEARCH_ROWS = 20
 #: Maximum number of rows in each table of the first page.  Those with a problem come first.
 _HOME_ROWS = 10
 _MENU = (MenuItem("/work", "Tasks"), MenuItem("/work/workers", "Workers"), MenuItem("/work/beat", "Schedules"))
-_EVENTS_WITH_ARGUMENTS = ("task-sent", "task-received", "task-succeeded", "task-failed", "task-retried")
+#: The fields of a task's event that have its arguments, or can quote them.
 _FIELDS_WITH_ARGUMENTS = ("args", "kwargs", "result", "exception", "traceback")
 #: How long a page about locks waits for the list of tasks, in seconds.
 _LINKS_TIMEOUT_S = 0.5
@@ -81,7 +81,7 @@ class CeleryPlugin(Plugin):
             event = json.loads(payload)
         except ValueError, RecursionError:
             return payload
-        if not isinstance(event, dict) or event.get("type") not in _EVENTS_WITH_ARGUMENTS:
+        if not _is_task_event(event):
             return payload
         shown = {name: value for name, value in event.items() if name not in _FIELDS_WITH_ARGUMENTS}
         if len(shown) == len(event):
@@ -211,6 +211,12 @@ class CeleryPlugin(Plugin):
                 if button := _pause_or_resume_button(visit, namespace, path):
                     buttons.append(button)
         return LockNotes(links, buttons=buttons)
+
+
+def _is_task_event(event: object) -> bool:
+    if not isinstance(event, dict):
+        return False
+    return "uuid" in event and str(event.get("type")).startswith("task-")
 
 
 def _find_names(overview: Overview, text: str) -> Matches:
