@@ -1,5 +1,6 @@
 """Shows the bytes of programs as HTML, so that different bytes look different: messages, their keys and headers, and metadata."""
 
+import hashlib
 import re
 
 from markupsafe import Markup, escape
@@ -36,3 +37,8 @@ def start_of(data: bytes, bytes_max: int) -> bytes:
     while bytes_max - 3 < end < len(data) and 0x80 <= data[end] < 0xC0:
         end -= 1
     return data[:end]
+
+
+def short_digest(data: bytes) -> str:
+    """Return the start of the SHA-256.  In a list, it tells bytes apart that have the same start."""
+    return hashlib.sha256(data).hexdigest()[:12]

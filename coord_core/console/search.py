@@ -229,14 +229,13 @@ async def _read_state(client: AsyncClient, path: str, kind: str, holders: int, w
 
 
 async def _find_parked_messages(client: AsyncClient, wanted: SearchFilter, keys: Sequence[ParkedKey]) -> list[ParkedMatch]:
-    """Return the pieces whose id matches, and the first one for each lock whose name does: listings omit free locks."""
+    """Return the pieces whose id matches, and the first one for each key or lock whose name does: listings omit free locks."""
 
     async def read_row(key: ParkedKey) -> list[ParkedMatch]:
         path = key.lock.removeprefix(client.namespace)
         pieces = await client.parking(key.lot).waiting(key.key, SEARCHED_WAITERS_MAX)
         found = [ParkedMatch(path, piece.id, piece.since) for piece in pieces]
-        return [
-            each for number, each in enumerate(found) if wanted.matches_name(each.id) or (not number and wanted.matches_name(path))
-        ]
+        is_named = wanted.matches_name(path) or wanted.matches_name(key.key)
+        return [each for number, each in enumerate(found) if wanted.matches_name(each.id) or (is_named and not number)]
 
     return [each for part in await asyncio.gather(*map(read_row, keys[:SEARCHED_QUEUES_MAX])) for each in part]

@@ -294,6 +294,13 @@ async def test_search_finds_parked_work_by_its_id_or_its_lock(browser: Browser, 
     async with coord_core.connect_async(nodes.url()) as client, client.lock("/busy"):
         for each in ids:
             await client.parking("/lot").park("alice", each, b"", lock="/busy")
-        for text, expected in {"VOICE": ids, "voice-2": ids[1:], "busy": ids[:1], "other": [], "session:999999": []}.items():
+        for text, expected in {
+            "VOICE": ids,
+            "voice-2": ids[1:],
+            "busy": ids[:1],
+            "alice": ids[:1],
+            "other": [],
+            "session:999999": [],
+        }.items():
             page = await browser.get(f"/locks?q={text}")
             assert [each for each in ids if each in page.text] == expected, text

@@ -91,6 +91,12 @@ async def test_longest_message_can_be_read_to_its_end(browser: Browser, client: 
     assert "45 4e 44" in page.text
 
 
+async def test_long_metadata_can_be_read_to_its_end(browser: Browser, client: AsyncClient):
+    member = await client.group("/workers").join(b"x" * 4_000 + b"END")
+    assert f"member={member.member}" in (await browser.get("/groups/show?name=/workers")).html
+    assert "xEND 4,003 bytes" in (await browser.get(f"/groups/show?name=/workers&member={member.member}")).text
+
+
 async def test_number_without_a_message_gets_a_clear_answer(browser: Browser, client: AsyncClient):
     await client.topic("/short").create(max_records=2)
     for number in range(5):

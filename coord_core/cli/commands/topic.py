@@ -212,8 +212,7 @@ def seek(settings: Settings, name: str, group: str, to: From) -> None:
     """Set the position of the consumer group GROUP in the topic NAME.
 
     TO is an offset, `earliest`, `latest`, a time (2026-01-31T12:00) or an age (2h).  The group continues there.  A time or an
-    age starts up to a second early, and earlier still after an outage.  If there is no such group, the command creates it;
-    `coord topic forget` removes it.
+    age starts up to a second early.  If there is no such group, the command creates it; `coord topic forget` removes it.
 
     Exit code 6: the group has a consumer; stop it first.
     """

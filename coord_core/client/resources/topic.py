@@ -295,8 +295,8 @@ class AsyncDistributedTopic(Handle):
 
         Args:
             from_: Where to start: "earliest", "latest", an offset, a `timedelta` (how long ago)
-                or a `datetime`. A time starts up to a second early, and earlier still if the
-                cluster has had an outage since. A future time is the same as "latest".
+                or a `datetime`. A time starts up to a second early. A future time is the same
+                as "latest".
             limit: Number of messages to return at most.
 
         Returns:

@@ -8,10 +8,15 @@ from typing import Any
 from starlette.routing import Route
 
 from coord_core.client.for_plugins import AsyncClient, LockListing
+from coord_core.console.payloads import short_digest, start_of
 from coord_core.console.search import ROWS
 from coord_core.console.visit import Page, Visit, page
 from coord_core.health.explain import shown_metadata
+from coord_core.protocol.groups import GroupMember
 from coord_core.protocol.locks import BY_NAME, ListCursor
+
+#: Maximum number of bytes of metadata in a row, unless the visitor opens it.
+LISTED_BYTES_MAX = 300
 
 
 async def list_kind(visit: Visit, kind: str) -> dict[str, Any]:
@@ -60,9 +65,16 @@ async def groups(visit: Visit) -> Page:
 async def group(visit: Visit) -> Page:
     name = visit.given("name")
     members = await visit.ask(("group", name), lambda client: client.group(name).members())
-    rows = [{"member": each, "metadata": shown_metadata(each.metadata)} for each in members]
+    rows = [_member_row(each, is_opened=visit.given("member") == str(each.member)) for each in members]
     facts = {"name": name, "rows": rows, "command": visit.command("coord group ls", name)}
     return Page("group", facts)
+
+
+def _member_row(member: GroupMember, *, is_opened: bool) -> dict[str, Any]:
+    metadata = shown_metadata(member.metadata)
+    if is_opened or len(metadata) <= LISTED_BYTES_MAX:
+        return {"member": member, "metadata": metadata, "digest": ""}
+    return {"member": member, "metadata": start_of(metadata, LISTED_BYTES_MAX), "digest": short_digest(metadata)}
 
 
 routes = [

@@ -1,7 +1,6 @@
 """The pages about topics: the position of each consumer group, the start of each message, and a whole message."""
 
 import asyncio
-import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -13,7 +12,7 @@ from starlette.routing import Route
 
 from coord_core.client.for_plugins import AsyncClient, TopicMessage, fetch_records, list_topics, messages
 from coord_core.console.pages.sessions import number
-from coord_core.console.payloads import start_of
+from coord_core.console.payloads import short_digest, start_of
 from coord_core.console.search import ROWS
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import NotFound
@@ -37,7 +36,7 @@ class ShownMessage:
     size: int
     #: Whether a plugin has left out the arguments of a task.
     is_redacted: bool
-    #: If the end is cut off: the start of the payload's SHA-256, which tells messages with the same start apart.
+    #: If the end is cut off: the payload's `short_digest`.
     digest: str = ""
 
 
@@ -116,7 +115,7 @@ def _shortened(shown: ShownMessage) -> ShownMessage:
     bytes_max = LISTED_BINARY_MAX if is_binary(shown.payload) else LISTED_TEXT_MAX
     if len(shown.payload) <= bytes_max:
         return shown
-    return replace(shown, payload=start_of(shown.payload, bytes_max), digest=hashlib.sha256(shown.payload).hexdigest()[:12])
+    return replace(shown, payload=start_of(shown.payload, bytes_max), digest=short_digest(shown.payload))
 
 
 def _no_topic_error(name: str) -> NotFound:
