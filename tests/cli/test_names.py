@@ -127,7 +127,7 @@ def test_names_are_escaped_for_people_and_unchanged_in_json(used: Dev, command: 
         if (command, output) == ("topic read", "plain"):
             assert found.stdout == NAME + "\n"  # plain output is the raw message, for scripts
             continue
-        assert SHOWN in found.stdout
+        assert SHOWN_BY.get(command, SHOWN) in found.stdout
         for line in (found.stdout + found.stderr).split("\n"):
             assert escaped(line.replace("\t", " ")) == line.replace("\t", " ")
             assert not line.startswith("fake")
@@ -145,7 +145,7 @@ def test_names_are_escaped_if_the_terminal_cannot_show_them(used: Dev, command: 
     environment = {**os.environ, "PYTHONIOENCODING": "latin-1:strict"}
     found = coord("--url", used.url, *command.split(), *SHOWING[command], env=environment, encoding="latin-1")
     assert found.returncode == 0, found.stderr
-    assert SHOWN.encode("latin-1", "backslashreplace").decode("latin-1") in found.stdout
+    assert SHOWN_BY.get(command, SHOWN).encode("latin-1", "backslashreplace").decode("latin-1") in found.stdout
 
 
 @pytest.mark.more

@@ -35,7 +35,7 @@ TOKENS = {
 #: These actions need several nodes: see `test_only_administrators_of_all_namespaces_change_nodes`.
 NODE_ACTIONS = {"/nodes/lead", "/nodes/remove"}
 #: The actions of the Celery plugin.  Its own tests run them.
-REPAIRS = {"/work/pause", "/work/resume", "/work/free", "/work/run"}
+REPAIRS = {"/work/pause", "/work/resume", "/work/free", "/work/run", "/work/dismiss"}
 NON_PAGE_ROUTES = {"/livez", "/metrics", "/static/{name}", "/api/v1", "/login", "/logout"}
 
 

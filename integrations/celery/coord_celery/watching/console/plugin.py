@@ -143,9 +143,9 @@ class CeleryPlugin(Plugin):
     async def search(self, visit: Visit, text: str) -> Sequence[Section]:
         overview = await self._pages.overview(visit)
         tasks = matching(overview.tasks, text)
-        is_loading = overview.loaded < 1
+        may_lack_tasks = overview.loaded < 1 or overview.unnamed or overview.is_cut
         named = _find_names(overview, text).sections("Celery")
-        if not tasks and not is_loading:
+        if not tasks and not may_lack_tasks:
             return named
         context = {**shared_context(overview), "text": text, "tasks": tasks[:_SEARCH_ROWS], "total": len(tasks)}
         return [*named, Section("celery/found", context)]
