@@ -66,6 +66,7 @@ The terms.  `coord_core/machine/parking/__init__.py` has the cluster's, such as 
                    if that task is revoked, expires or fails before its start (`waiting/parking.py`).
     requeue        A worker sends a message *back* to the broker with a delay, for example in an outage.  That is no retry.
     repeat         The message with which a worker sends a task again that it has stopped at a lost session (`running/repeats.py`).
+    will           What the cluster keeps of a run whose worker's session ends.  Another worker then *announces* the loss (`lost/`).
     loss policy    What happens to a task if the worker's lease is about to end, as `on_lost` says (`pool/shared_state.py`).
     execution      One call of a workflow that has got the lock.  Its *steps* are its messages (`workflows/`).
     project        An app's name and broker.  Tasks of two projects share locks, but are never duplicates (`config/project.py`).

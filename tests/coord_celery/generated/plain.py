@@ -2,7 +2,7 @@
 
 Celery sends a retry and the next step of a chain while the run still has its lock, and a caller can see a result before the lock is
 released.  Such a message may have to wait for that moment.  So deliveries that do not run, and the state WAITING, count only for
-the first call of a key.
+the first call of a key.  A retry stores STARTED even without `track_started`, so that it can fail if its worker is lost.
 """
 
 from collections.abc import Iterator
@@ -29,7 +29,8 @@ def _observed_behaviour(history: History, call: Call) -> dict[str, Any]:
 
     def counts(line: Any) -> bool:
         has_waited = (line.event, line.detail) == ("stored", "WAITING") and (line.retries or not is_first)
-        return line.event not in ("held", "left") and not has_waited
+        replaces_retry = (line.event, line.detail) == ("stored", "STARTED") and line.retries
+        return line.event not in ("held", "left") and not (has_waited or replaces_retry)
 
     return {
         "answer": answer and (answer.event, answer.detail),

@@ -75,7 +75,7 @@ def test_tasks_of_a_killed_worker_fail_when_the_next_worker_starts(make_shop, po
     for result in (*results, duplicate):
         assert_lost(result, dying)
     with pytest.raises(ChordError, match="WorkerLostError"):
-        body.get(timeout=120)
+        body.get(timeout=120, follow_parents=False)
     wait_announced(shop, 5)
     assert sorted(errbacks(shop)) == sorted(f"{each.id} WorkerLostError k{number}" for number, each in enumerate(results))
 
@@ -132,13 +132,15 @@ def test_task_that_a_cold_shutdown_stops_fails_without_another_worker(shop, pool
 
 
 @pytest.mark.slow
-def test_task_fails_if_its_worker_is_killed_during_a_warm_shutdown(make_shop):
+@pytest.mark.parametrize(("pool", "signum"), [("prefork", signal.SIGTERM), ("threads", signal.SIGQUIT)])
+def test_task_fails_if_its_worker_is_killed_during_a_shutdown(make_shop, pool, signum):
+    """Celery cannot stop a thread, so even a cold shutdown waits for it."""
     shop = make_shop(**TTL)
-    dying = shop.start_worker("-c", "1", *TASKS)
+    dying = shop.start_worker("-P", pool, "-c", "1", *TASKS)
     result = start(shop, f"{SHOP}.guarded", "k")
     shop.start_worker("-c", "1", *TASKS)
-    dying.process.send_signal(signal.SIGTERM)
-    until(lambda: "Warm shutdown" in dying.log.read_text(), "it shuts down")
+    dying.process.send_signal(signum)
+    until(lambda: " shutdown (" in dying.log.read_text(), "it shuts down")
     dying.kill()
     assert_lost(result, dying)
 

@@ -8,6 +8,7 @@ import random
 import msgspec
 import pytest
 from celery import states
+from celery.exceptions import WorkerLostError
 from coord_celery import DuplicateTask, Limit
 from coord_celery.definition.limit import root_of
 from coord_celery.messages.headers import STAND_IN_HEADER
@@ -194,11 +195,13 @@ def test_call_gets_the_result_of_the_holders_retry(declare, hold, ran):
     assert (ran, result.result) == (["retry"], "retry")
 
 
-def test_call_runs_if_the_holder_is_stopped_by_a_cold_shutdown(declare, hold, ran):
+@pytest.mark.parametrize(("state", "error"), [(states.FAILURE, WorkerLostError()), (states.RETRY, OSError())])
+def test_call_runs_if_the_holder_is_stopped_by_a_cold_shutdown(declare, hold, ran, state, error):
+    """A worker of release 0.9 stores RETRY."""
     sync = declare()
     holder = hold(sync)
     sync.delay(7, "call")
-    holder.finish(states.RETRY, OSError())
+    holder.finish(state, error)
     work_off(sync)
     assert ran == ["call"]
 

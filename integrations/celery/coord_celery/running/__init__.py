@@ -6,6 +6,7 @@ P1. Every accepted call is served, or says that it was not.  It is served by its
 P2. All of a run is under its lock: `before_start`, the body, `on_success`, `on_failure`, `on_retry`, `after_return`.  A message
     that waits, is skipped, or is dropped as a copy calls no hook, and stores no state over a real one.
 P3. Without a conflict, a task is a plain task: the same arguments work, and it gives the same states, hooks, signals and results.
+    Only a task that could be lost with its worker differs: it fails, and its retries store STARTED (`lost/`).
 
 `coord_celery/__init__.py` defines the terms.  Celery calls `runner.py`, and each message takes the same steps:
 

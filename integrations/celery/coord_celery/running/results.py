@@ -60,26 +60,33 @@ def has_followers(request: Any) -> bool:
 
 
 def store_started(run: Run) -> None:
-    """Store STARTED if Celery would do that, and over the RETRY of the attempt before.
-
-    If this attempt is lost with its worker, that RETRY would say that another one follows (`lost/`).
-    """
+    """Store STARTED if Celery would do that, or if the run is a retry."""
     task = run.task
     request = run.request
-    if run.is_inline or not (task.tracks_started or request.retries):
+    if run.is_inline:
         return
-    if ignores_result(task, request):
+    if not task.tracks_started:
+        replace_retry(task, request)
+    elif not ignores_result(task, request):
+        task.backend.store_result(request.id, _started_info(request), states.STARTED, request=request)
+
+
+def replace_retry(task: Task, request: Any) -> None:
+    """Store STARTED for a retry.  If it is lost with its worker, RETRY would say that another attempt follows (`lost/`)."""
+    if not request.retries or ignores_result(task, request):
         return
-    info = {"pid": os.getpid(), "hostname": request.hostname, **_attempt_of(request, repeats_of(request.headers))}
-    if task.tracks_started:
-        task.backend.store_result(request.id, info, states.STARTED, request=request)
-    elif is_readable(task.backend) and not is_redelivered_after_loss(task, request):
-        try:
-            task.backend.store_result(request.id, info, states.STARTED, request=request)
-        except SoftTimeLimitExceeded:
-            raise
-        except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
-            logger.warning("Task %s[%s] runs, but its state cannot be set to STARTED: %s", task.name, run.task_id, error)
+    if not is_readable(task.backend) or is_redelivered_after_loss(task, request):
+        return
+    try:
+        task.backend.store_result(request.id, _started_info(request), states.STARTED, request=request)
+    except SoftTimeLimitExceeded:
+        raise
+    except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
+        logger.warning("Task %s[%s] runs, but its state cannot be set to STARTED: %s", task.name, request.id, error)
+
+
+def _started_info(request: Any) -> dict[str, Any]:
+    return {"pid": os.getpid(), "hostname": request.hostname, **_attempt_of(request, repeats_of(request.headers))}
 
 
 def _attempt_of(request: Any, repeats: int) -> dict[str, int]:

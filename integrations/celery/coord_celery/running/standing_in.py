@@ -67,7 +67,7 @@ def _check_last_holder(run: Run, silent: SilentHolder, path: str, lock: LockStat
         return requeue(run.options, SingletonConflict(run.key, holder_id, "that task will be retried"))
 
     if holder_state in (states.RETRY, WAITING):
-        return None  # a task that a cold shutdown has stopped releases its lock, too.  It has the state RETRY, but no retry
+        return None  # a worker of release 0.9 stores RETRY in a cold shutdown, and releases the lock, but sends no retry
     if holder_state == states.FAILURE and was_lost(run.task, holder_id):
         return None
     if holder_state in states.READY_STATES or last_hold is not None:

@@ -39,7 +39,7 @@ from coord_celery.pool.stoppable import Stopped
 from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.running import finish, interruptions, runner
 from coord_celery.running.decide import requeue
-from coord_celery.running.results import stored_state
+from coord_celery.running.results import replace_retry, stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.running.unstarted import abandon
 from coord_celery.tasks.task import GuardedTask
@@ -93,11 +93,13 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
     receipt = stamp_in(request, RECEIPT_STAMP)
     holding = Holding(task, execution, str(uuid), step_id, receipt)
     holding.on_late_end = partial(calls.end, task.app, execution)
-    if not isinstance(task, GuardedTask):
-        holding.will = will_of(task, Context(request, id=uuid, args=args, kwargs=kwargs), execution.path)
+    plain = None if isinstance(task, GuardedTask) else Context(request, id=uuid, args=args, kwargs=kwargs)
+    if plain is not None:
+        holding.will = will_of(task, plain, execution.path)
     try:
         substitute_if_refused = _admit_step(task, holding, request)
-        if not isinstance(task, GuardedTask):
+        if plain is not None and substitute_if_refused is None:
+            replace_retry(task, plain)
             tracer = partial(interruptions.trace_plain_step, task, tracer)
         with holding.stoppable.entered():
             return _trace_and_propagate_failure(task, substitute_if_refused or tracer, uuid, args, kwargs, request)
