@@ -15,6 +15,8 @@ from tests.support.dev_cluster import Dev, coord, running
 
 NAME = "/é👩‍💻\x1b[2J\r\nfake\trow\u202e"
 SHOWN = r"/é👩‍💻\x1b[2J\r\nfake\trow\u202e"
+#: A message is bytes, so each of its invisible characters is escaped, byte by byte.
+SHOWN_BY = {"topic read": r"/é👩\xe2\x80\x8d💻\x1b[2J\r\nfake\trow\xe2\x80\xae"}
 
 #: Commands that show names, with their arguments.
 SHOWING = {
