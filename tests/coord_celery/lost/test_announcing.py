@@ -132,6 +132,18 @@ def test_event_is_recorded_once_for_each_task_that_fails_and_sends_events(scene)
     assert {read_summary(run.will).task for run in scene.runs.reported().runs} == {"sync", "silent"}
 
 
+@pytest.mark.parametrize(
+    ("decorator", "options", "is_same_work"), [(limited_task, {"limit": 2}, False), (singleton_task, {"unique_on": ()}, True)]
+)
+def test_without_a_key_only_duplicates_or_the_same_arguments_end_the_report(scene, decorator, options, is_same_work):
+    task = scene.declare("keyless", decorator, **options)
+    for account in (7, 7, 8):
+        scene.run(task, args=(account,))
+    first, again, other = (will.subject for will in scene.wills)
+    assert first == again
+    assert (first == other) == is_same_work
+
+
 def test_only_a_state_of_the_lost_attempt_is_replaced(scene):
     kept = [(states.SUCCESS, 1), (states.FAILURE, ValueError()), (states.REVOKED, ValueError()), (states.RETRY, ValueError())]
     kept += [("WAITING", {"repeats": 1}), ("WAITING", {"retries": 1}), (states.STARTED, {"retries": 1})]

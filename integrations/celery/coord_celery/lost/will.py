@@ -1,6 +1,7 @@
 """Writes the will of a run.  Every run pays for that, so it asks neither the cluster nor the result backend."""
 
 import time
+import zlib
 from typing import Any
 from uuid import UUID
 from weakref import WeakKeyDictionary
@@ -12,6 +13,7 @@ from celery.backends.rpc import RPCBackend
 from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster.paths import lost_path
 from coord_celery.config.settings import Settings
+from coord_celery.definition.key_text import GLOBAL_KEY
 from coord_celery.lost import followers
 from coord_celery.lost.note import Note, SignedNote, Summary, bounded, signed_values, subject_of
 from coord_celery.messages.headers import expiry_of, message_id_of, repeats_of
@@ -63,7 +65,18 @@ def will_of(task: Task, request: Any, key: str) -> Will | None:
     if not content or len(note) > NOTE_BYTES_MAX:
         _log.warning("Task %s gets no result if its worker dies, because coord cannot store its id", task.name)
         return None
-    return Will(place, bounded(task_id), subject_of(task.name, key), summary, note)
+    return Will(place, bounded(task_id), subject_of(task.name, _work_of(task, request, key)), summary, note)
+
+
+def _work_of(task: Task, request: Any, key: str) -> str:
+    """Return what a later run shares with this one if it does the same work.
+
+    That is the key.  But if all calls share one key, as with a plain limit, they are distinct work unless they count as duplicates.
+    """
+    if key != GLOBAL_KEY or task.coord_options.rules.calls_are_duplicates:
+        return key
+    arguments = f"{getattr(request, 'argsrepr', '')} {getattr(request, 'kwargsrepr', '')}"
+    return f"{key} {zlib.crc32(arguments.encode(errors='replace'))}"
 
 
 def is_redelivered_after_loss(task: Task, request: Any) -> bool:

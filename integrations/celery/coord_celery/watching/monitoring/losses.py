@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from coord_celery.cluster import paths
+from coord_celery.definition.key_text import GLOBAL_KEY
 from coord_celery.lost.note import Summary, read_summary
 from coord_core import AsyncClient, Versioned, errors
 from coord_core.client.lost_runs import AsyncLostRuns, cursor_after
@@ -97,6 +98,8 @@ def _loss_of(run: LostRun) -> Loss:
     summary = read_summary(run.will)
     if summary is None:
         summary = Summary(task="", task_id=run.will.id, key="", worker=run.owner.host.partition(" ")[0], project="")
+    if summary.key == GLOBAL_KEY:
+        summary = msgspec.structs.replace(summary, key="")
     return Loss(run.token, summary, time.time() - run.ago_ms / 1000, run.is_announced)
 
 

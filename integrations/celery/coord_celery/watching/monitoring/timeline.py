@@ -79,6 +79,8 @@ def _describe_event(event: FullEvent) -> str:
         return "Parked"
 
     details = event.coord
+    if details.lost:
+        return "Failed, because its worker was lost"
     if details.comes_again:
         return f"Sent back to the broker: {details.reason}"
     if event.type == "task-succeeded" and details.not_run:
