@@ -75,7 +75,7 @@ class WithdrawRuns(OperationStruct, frozen=True, tag=90):
     """A worker is back: forget the runs of a former session at this place, in any state.  Answers `RunsChanged`."""
 
     path: str
-    #: It need not have ended yet.
+    #: It need not have ended yet.  A worker that shuts down names its own.
     session: SessionId
 
 

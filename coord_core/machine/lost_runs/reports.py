@@ -58,8 +58,6 @@ class Reports:
     def _withdraw(self, attachment: Attachment, request: RequestNumber, operation: WithdrawRuns) -> Result:
         if (failure := failures.check_path(operation.path)) is not None:
             return failure
-        if operation.session == attachment.session:
-            return failures.invalid("session", "must not be the caller's own")
         tables = self._tables
         tokens = [*tables.open_by_session.get(operation.session, ()), *tables.lost_by_session.get(operation.session, ())]
         self._entry.effects.effort += len(tokens) // _SCANS_PER_CHANGE

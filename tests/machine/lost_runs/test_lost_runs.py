@@ -250,6 +250,13 @@ def test_run_that_is_retaken_twice_is_lost_once_with_its_last_session(log):
     assert [(run.session, run.ran_ms) for run in log.machine.query(LostRunList(PLACE)).runs] == [(third.session, 1_000)]
 
 
+def test_worker_that_shuts_down_withdraws_the_runs_whose_releases_are_late(log):
+    worker = log.open()
+    start(worker.attach(), "a")
+    assert worker.call(WithdrawRuns(PLACE, worker.session)).result == RunsChanged(1)
+    assert worker.close().effects.doubted == []
+
+
 def test_announcer_withdraws_a_run_that_had_an_outcome(log):
     (token,) = lose(log, "a")
     assert log.open().call(SettleRuns(PLACE, (token,), (token, token))).result == RunsChanged(1)
@@ -443,7 +450,7 @@ def test_job_with_an_invalid_will_is_refused(log, fields, expected):
 
 def test_invalid_operations_are_refused(log):
     client, many = log.open(), tuple(range(RUNS_MAX + 1))
-    assert code(client.call(WithdrawRuns(PLACE, client.session)).result) == "InvalidRequest"
+    assert code(client.call(WithdrawRuns("", client.session)).result) == "InvalidRequest"
     assert code(client.call(DismissRuns("", None)).result) == "InvalidRequest"
     assert (
         code(client.call(DismissRuns(PLACE, many)).result) == code(client.call(SettleRuns(PLACE, many)).result) == "LimitExceeded"
