@@ -105,6 +105,7 @@ def test_purge_deletes_only_the_pending_calls_of_the_key(app, declare):
 def test_key_of_a_limit_is_paused_and_resumed(app, declare):
     task = declare(limited_task, limits=[Limit("account", limit=1, key="{user}")])
     assert invoke(app, "pause", "account", "1h", "login", *ANNA)[1].startswith("account (anna) is paused for")
+    assert "nothing was changed" in invoke(app, "pause", "account", "1m", "login", *ANNA)[1]
     results = [task.delay(user, "x") for user in ("anna", "ben")]
     for _ in results:
         run_next(task)

@@ -183,6 +183,15 @@ def test_leadership_is_not_transferred_without_another_candidate(cluster: Dev) -
         assert (found.returncode, "nobody else" in found.stderr) == (Exit.NOT_FOUND, True)
 
 
+def test_leadership_is_not_transferred_to_a_dead_candidate(cluster: Dev) -> None:
+    with coord_core.connect(cluster.url) as client, coord_core.connect(cluster.url) as dead:
+        for each in (client, dead):
+            each.election("/elect/dead").enter()
+        dead.abandon()
+        found = coord("--url", cluster.url, "elections", "transfer", "/elect/dead")
+        assert (found.returncode, "shows a sign of life" in found.stderr) == (Exit.NOT_FOUND, True)
+
+
 @pytest.mark.parametrize(
     "words",
     [
