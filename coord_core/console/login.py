@@ -21,7 +21,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 from cryptography.fernet import Fernet, InvalidToken
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
@@ -99,10 +99,13 @@ def cookie_name(request: Request, prefix: str = COOKIE) -> str:
 async def form_of(request: Request) -> dict[str, str]:
     """Return the fields of a form; of fields with the same name, the last one."""
     content = b""
-    async for part in request.stream():
-        content += part
-        if len(content) > FORM_BYTES_MAX:
-            return {}
+    try:
+        async for part in request.stream():
+            content += part
+            if len(content) > FORM_BYTES_MAX:
+                return {}
+    except ClientDisconnect:  # the second click of a double click cancels the first request
+        return {}
     return dict(parse_qsl(content.decode(errors="replace"), keep_blank_values=True))
 
 
