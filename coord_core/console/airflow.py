@@ -37,6 +37,12 @@ class Queue:
     row: ListedLock
     #: The label of each waiting task and its seconds of waiting, in queue order.
     tasks: Sequence[tuple[str, float]]
+    #: Whether the queue is longer than one read takes, so that more tasks may wait.
+    is_cut: bool = False
+
+    @property
+    def longest_s(self) -> float:
+        return max(waited_s for _, waited_s in self.tasks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +52,7 @@ class AirflowState:
     #: The sessions of tasks that hold locks.
     sections: Sequence[ListedSession]
     queues: Sequence[Queue]
-    #: Whether the cluster has more sessions, elections or queues than one read takes.
+    #: Whether the cluster has more sessions, elections, groups or queues than one read takes.
     is_cut: bool
 
 
@@ -56,9 +62,10 @@ class Airflow(Plugin):
 
     async def problems(self, visit: Visit) -> Sequence[WorkProblem]:
         found = await self._cached_state(visit)
+        oldest = sorted(found.queues, key=lambda queue: -queue.longest_s)
         return [
             *(_describe_unhealthy_agent(visit, agent) for agent in found.unhealthy_agents[:_PROBLEMS_MAX]),
-            *(_describe_long_wait(visit, queue) for queue in found.queues[:_PROBLEMS_MAX]),
+            *(_describe_long_wait(visit, queue) for queue in oldest[:_PROBLEMS_MAX]),
         ]
 
     def owns(self, path: str) -> bool:
@@ -92,7 +99,7 @@ class Airflow(Plugin):
             await read_unhealthy_agents(client, of_agents),
             [row for row in own.values() if row.holdings and row.detached and row.detached.name.startswith(client.namespace)],
             [queue for queue in queues if queue.tasks],
-            is_cut=any((elections.next, sessions.next, contended.next, longest[_QUEUES_MAX:])),
+            is_cut=any((elections.next, groups.next, sessions.next, contended.next, longest[_QUEUES_MAX:])),
         )
 
 
@@ -103,7 +110,9 @@ async def _read_queue(client: AsyncClient, row: ListedLock, sessions: set[int]) 
     except WrongType:  # the path has just become another kind of resource
         return Queue(path, row, ())
     waiters = (each for each in state.waiters if each.session in sessions or _TASK_LABEL.fullmatch(each.owner.label))
-    return Queue(path, row, [(each.owner.label, each.since_ms / 1000) for each in waiters])
+    return Queue(
+        path, row, [(each.owner.label, each.since_ms / 1000) for each in waiters], state.waiters_total > len(state.waiters)
+    )
 
 
 def _describe_unhealthy_agent(visit: Visit, agent: UnhealthyAgent) -> WorkProblem:
@@ -120,7 +129,8 @@ def _describe_long_wait(visit: Visit, queue: Queue) -> WorkProblem:
         if holder is None
         else f". {holder.owner.label or holder.owner.describe()} has held it for {show_duration(holder.since_ms / 1000)}"
     )
-    statement = f"{plural(len(queue.tasks), 'Airflow task waits', 'Airflow tasks wait')} for {queue.path}"
+    tasks = plural(len(queue.tasks), "Airflow task waits", "Airflow tasks wait")
+    statement = f"{'At least ' if queue.is_cut else ''}{tasks} for {queue.path}"
     to_do = (
         f"{label} has waited for {show_duration(longest_s)}{held}. If the holder hangs, mark its task as failed, or break the lock"
     )

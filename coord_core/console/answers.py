@@ -18,6 +18,8 @@ from coord_core.errors import RetryableError, Unavailable
 
 #: A cached response is reused for this long.
 FRESH_S = 1.0
+#: Only an expensive response is reused for longer: for at most this many times as long as its request took.
+FRESH_FACTOR = 10
 #: Maximum time that a page waits for a new response if a stale one is cached.
 REFRESH_TIMEOUT_S = 1.5
 #: Maximum time that a page waits for a response if none is cached.
@@ -44,6 +46,8 @@ class _CacheEntry:
         self.fetching: asyncio.Task[None] | None = None
         #: Why the last request has failed.
         self.error: Exception | None = None
+        #: How long the request for the cached value took.
+        self.took_s = 0.0
         #: When the latest request started.
         self.started_s = 0.0
         #: Whether an action has invalidated the value since it was fetched.
@@ -82,7 +86,7 @@ class Answers:
         self._entries.move_to_end(question)
         self._evict_old_entries()
         age_s = math.inf if entry.requested_s is None or entry.is_expired else time.monotonic() - entry.requested_s
-        if age_s < fresh_s and entry.error is None:
+        if age_s < min(fresh_s, max(FRESH_S, FRESH_FACTOR * entry.took_s)) and entry.error is None:
             return cast(T, entry.value), None
         called_s, is_shared = time.monotonic(), entry.fetching is not None
         fetching = self._request(entry, ask)
@@ -127,6 +131,7 @@ class Answers:
         try:
             entry.value = await ask()
             entry.requested_s, entry.error, entry.is_expired = requested_s, None, False
+            entry.took_s = time.monotonic() - requested_s
         except Exception as error:  # noqa: BLE001 - raised by `get`
             entry.error = error
             if not isinstance(error, RetryableError):  # the cluster has answered, so the old value is known to be wrong

@@ -370,7 +370,9 @@ async def remove_node(visit: Visit) -> Proposal:
         f"Remove the node {name}?",
         (
             f"{name} leaves the cluster for good, and stops. Its data directory cannot be used again.",
-            f"The cluster then has {len(left)} nodes ({', '.join(left)}), and {tolerates}." if left else "It is the last node.",
+            f"The cluster then has {plural(len(left), 'node')} ({', '.join(left)}), and {tolerates}."
+            if left
+            else "It is the last node.",
         ),
         "Remove the node",
         command_line("coord members remove", name),

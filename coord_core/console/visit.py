@@ -9,7 +9,6 @@ import math
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from http import HTTPStatus
@@ -168,7 +167,7 @@ class Visit:
 
     async def read_menu(self) -> None:
         """Read what the menu has.  Without the role `read`, the cluster would log a refusal."""
-        with suppress(CoordError):
+        try:
             health = await self.health()
             if health.rights.may(Role.READ):
                 of_plugins, unused = await asyncio.gather(
@@ -176,6 +175,9 @@ class Visit:
                     self.ask_for_menu("unused", lambda client: find_unused(client, self.plugins), MENU_FRESH_S),
                 )
                 self.menu = menu_of(of_plugins, unused or ())
+        except CoordError as error:
+            if FIRST_START in error.message:  # a new cluster has nothing to show, so no page need wait for it
+                raise
 
     async def health(self) -> Health:
         """Raises `Unavailable` if no node has ever answered."""
@@ -317,7 +319,7 @@ async def _render_response(visit: Visit, found: Page, notices: Sequence[Notice])
         **found.facts,
         "health": health,
         "silence": silence,
-        "outdated": visit.outdated,
+        "outdated": None if found.template == "trouble" else visit.outdated,
         "rendered_at": time.time(),
         "refresh_s": found.refresh_s,
         "path": visit.request.url.path.removeprefix(visit.request.scope.get("root_path", "")),

@@ -1,6 +1,7 @@
 """`Answers` caches a limited number of responses, and shows an old one only while there is no new one."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -52,3 +53,12 @@ async def test_outage_does_not_bring_back_what_is_known_to_be_gone():
     for ask, error in ((find_nothing, NotFound), (fail, Unavailable)):
         with pytest.raises(error):
             await kept.get("session", ask, fresh_s=0)
+
+
+async def test_cheap_response_is_not_reused_for_as_long_as_an_expensive_one_may_be(monkeypatch: pytest.MonkeyPatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(answers, "time", clock)
+    kept = answers.Answers()
+    await kept.get("search", lambda: asyncio.sleep(0, "former"), fresh_s=10)
+    clock.monotonic = lambda: 2.0
+    assert await kept.get("search", lambda: asyncio.sleep(0, "present"), fresh_s=10) == ("present", None)

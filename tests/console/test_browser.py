@@ -244,3 +244,33 @@ def test_message_is_opened_by_its_number_and_keeps_its_white_space(cluster: Dev,
     page.locator("h1", has_text="Message 0").wait_for()
     assert page.inner_text(".payload") == "a  b↵\n c\\x09" + "x" * 3_000 + " END"
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+@pytest.mark.more
+def test_page_says_that_it_is_old_while_it_is_paused_or_was_hidden(url: str, page):
+    page.clock.install()
+    page.goto(f"{url}/sessions")
+    page.click("#pause")
+    assert "updates are paused. It is from" in page.inner_text("#offline")
+    page.click("#pause")
+    page.locator("#offline").wait_for(state="hidden")
+    set_hidden = """hidden => {
+        Object.defineProperty(document, "hidden", {value: hidden, configurable: true});
+        document.dispatchEvent(new Event("visibilitychange"));
+        return document.querySelector("#offline:not([hidden])")?.textContent;
+    }"""
+    page.evaluate(set_hidden, True)
+    page.clock.fast_forward("01:00:00")
+    assert "still being updated. It is from" in page.evaluate(set_hidden, False)
+    page.locator("#offline").wait_for(state="hidden")
+
+
+@pytest.mark.more
+def test_back_button_shows_the_present_holder(cluster: Dev, url: str, page):
+    with coord_core.connect(cluster.url) as client:
+        with client.lock("/back", label="former"):
+            page.goto(f"{url}/locks/show?name=/back")
+            page.goto(f"{url}/sessions")
+        with client.lock("/back", label="present"):
+            page.go_back()
+            page.locator(".lead", has_text="present").wait_for()

@@ -7,7 +7,7 @@ import re
 import pytest
 
 import coord_core
-from coord_core.console import rendering
+from coord_core.console import airflow, rendering
 from coord_core.protocol.commands import CloseSession
 from coord_core.server.founding import Founding
 from tests.support.servers import Nodes, RawClient
@@ -70,10 +70,22 @@ async def test_dead_node_is_one_finding_in_plain_words(nodes: Nodes, open_consol
     assert all(server.status().unreached["n3"].endswith(": Connection refused") for server in nodes.running.values())
 
 
+async def test_count_of_airflow_tasks_says_that_it_is_from_a_part_of_the_queue(nodes: Nodes, open_console, monkeypatch):
+    monkeypatch.setattr(airflow, "_WAITERS_MAX", 1)
+    (server,) = await nodes.cluster("n1")
+    async with coord_core.connect_async(nodes.url()) as client:
+        await client.lock("/job").acquire()
+        waits = [asyncio.ensure_future(client.lock("/job", label=f"dag.task manual__{each}").acquire()) for each in "ab"]
+        await until_async(lambda: server._member_node._loop.census()[1].get("lock") == 2, "two waiters")
+        assert "At least 1 Airflow task waits for /job" in (await open_console().get("/")).text
+        for each in waits:
+            each.cancel()
+
+
 async def test_first_start_of_a_cluster_is_no_error(nodes: Nodes, open_console):
     await nodes.start("n1", init=True, founders=("n1",), founding=Founding(3_600, skips_old_tokens=False))
     browser = open_console()
-    for path in ("/", "/events"):
+    for path in ("/", "/events", "/locks"):
         page = await browser.get(path)
         assert "The new cluster is starting" in page.text
         assert "headline notice" in page.html

@@ -46,7 +46,7 @@ async def overview(visit: Visit) -> Page:
     samples = await _result_or_none(samples_of(visit))
     facts = {
         "nodes": nodes,
-        "sessions": max((status.sessions for status in health.report.answered), default=0),
+        "sessions": (leader or max(health.report.answered, key=lambda status: status.applied_index)).sessions,
         "behind": {node["name"]: behind.get(node["name"]) for node in nodes},
         "curves": () if samples is None else curves(merge_samples(samples)),
         "hours": HOURS,

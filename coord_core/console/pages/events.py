@@ -14,6 +14,7 @@ from coord_core.console.history import changes, expired_sessions, started_ms
 from coord_core.console.visit import STATUS_TIMEOUT_S, Page, Rights, Visit, page
 from coord_core.errors import CoordError, Unavailable
 from coord_core.health.report import ClusterReport
+from coord_core.protocol.locks import HELD_NAMED_MAX
 
 #: Seconds for which the nodes' metric samples are cached.  Nodes take one every 15 s.
 SAMPLES_FRESH_S = 5.0
@@ -61,6 +62,7 @@ async def events(visit: Visit) -> Page:
         "trouble": trouble,
         "only": only,
         "hours": HOURS,
+        "held_max": HELD_NAMED_MAX,
         "known_since": _moment(known_ms) if known_ms > start_ms else None,
     }
     return Page("events", facts, refresh_s=5)

@@ -139,13 +139,14 @@ def _check_ports(facts: Facts) -> Iterator[CheckResult]:
     """Does a node of coord answer at each address, and if not, what is in the way?"""
     answering = []
     afar = [endpoint for endpoint in facts.endpoints if facts.is_behind_tunnel(endpoint)]
-    # A node that is down has two closed ports, and gets one finding.
+    # A node that is down gets one finding: the one about the outage that it causes, or else the one about its port for clients.
+    in_outage = {each.node for each in facts.verdict.implied if each.kind is FindingKind.DOWN} if facts.verdict else set()
     closed = {facts.member_at(each) for each in facts.endpoints if not each.is_open and not each.for_nodes} - {"", *facts.running}
     for endpoint in facts.endpoints:
         if not endpoint.connections or endpoint in afar:
             continue  # the check of host names reports an address that does not resolve
         if not endpoint.is_open:
-            if not (endpoint.for_nodes and facts.member_at(endpoint) in closed):
+            if facts.member_at(endpoint) not in (in_outage | closed if endpoint.for_nodes else in_outage):
                 yield _closed_port_finding(facts, endpoint)
         elif fault := _response_finding(facts, endpoint):
             yield fault

@@ -30,6 +30,7 @@ from coord_core.wire.greeting import first_bytes
 OPEN: Final = "open"
 REFUSED: Final = "refused"
 SILENT: Final = "silent"
+_RESULT_TEXTS = {REFUSED: "Connection refused", SILENT: "the machine is down, or a firewall drops the packets", OPEN: "it hangs"}
 
 #: After this time without a response, also probe what listens on the port, while still waiting for the node.
 SUSPICIOUS_S: Final = 0.5
@@ -88,7 +89,8 @@ class ExaminedAddress:
 
     def silence(self) -> NodeReport:
         """Return why no node was asked there."""
-        why = self.name_error or ", ".join(set(self.connections.values())) or "no answer in time"
+        results = {_RESULT_TEXTS.get(result, result) for result in self.connections.values()}
+        why = self.name_error or ", ".join(sorted(results)) or "no answer in time"
         return NodeReport(self.address, None, Unavailable(f"{self.address}: {why}", unconnected=not self.is_open))
 
 

@@ -8,8 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from coord_core.access.entries import hash_of
+from coord_core.cli.commands.doctor.checks import CHECKS
 from coord_core.health import verdict
 from coord_core.server import member_node
+from coord_core.server.founding import Founding
 from tests.cli.commands.doctor.run_checks import examined, failed_checks, findings, passed_texts
 from tests.support.authority import Authority
 from tests.support.servers import Nodes
@@ -119,8 +121,17 @@ async def test_nodes_that_are_down_count_against_the_quorum(three_nodes: Nodes, 
     assert "coord members remove n3" in findings(facts, "quorum")[0]
 
     await nodes.stop("n2")
-    (found, *_) = findings(await examined(url), "quorum")
+    facts = await examined(url)
+    (found, *_) = findings(facts, "quorum")
+    assert (findings(facts, "ports"), found.count("Connection refused")) == ([], 2)
     assert found.startswith("no quorum: 2 of 3 nodes are down or cut off, so nobody can get a lock")
+
+
+async def test_first_start_of_a_cluster_is_no_error(nodes: Nodes) -> None:
+    await nodes.start("n1", init=True, founders=("n1",), founding=Founding(3_600, skips_old_tokens=False))
+    facts = await examined(nodes.url())
+    (found,) = (each for check in CHECKS.values() for each in check(facts) if isinstance(each, verdict.Finding))
+    assert (found.level, "a new cluster waits" in found.what) == (verdict.NOTICE, True)
 
 
 async def test_node_of_another_cluster_does_not_count_as_a_member(nodes: Nodes) -> None:
