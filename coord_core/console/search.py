@@ -108,8 +108,9 @@ async def longest_queues(client: AsyncClient, plugins: Plugins, max_rows: int = 
         rows |= {row.path: row for row in found.rows if row.path in others}
     longest = sorted(with_parked(rows.values(), parked), key=lambda row: -row.waiters_total)
     of_plugins = frozenset(each.lock for each in parked if plugins.of_lot(each.lot) is not None)
-    is_cut = len(longest) > max_rows or listing.next is not None or lots.is_cut
-    return SearchResult(longest[:max_rows], is_cut=is_cut, standing_by=standing_by, of_plugins=of_plugins)
+    is_partial = listing.next is not None or lots.is_cut
+    is_cut = len(longest) > max_rows or is_partial
+    return SearchResult(longest[:max_rows], is_cut=is_cut, is_partial=is_partial, standing_by=standing_by, of_plugins=of_plugins)
 
 
 class TooManySearches(Busy):

@@ -7,7 +7,7 @@ import re
 import pytest
 
 import coord_core
-from coord_core.console import airflow, rendering
+from coord_core.console import airflow, rendering, search
 from coord_core.protocol.commands import CloseSession
 from coord_core.server.founding import Founding
 from tests.support.servers import Nodes, RawClient
@@ -78,6 +78,20 @@ async def test_count_of_airflow_tasks_says_that_it_is_from_a_part_of_the_queue(n
         waits = [asyncio.ensure_future(client.lock("/job", label=f"dag.task manual__{each}").acquire()) for each in "ab"]
         await until_async(lambda: server._member_node._loop.census()[1].get("lock") == 2, "two waiters")
         assert "At least 1 Airflow task waits for /job" in (await open_console().get("/")).text
+        for each in waits:
+            each.cancel()
+
+
+async def test_longest_queues_say_that_not_all_were_compared(nodes: Nodes, open_console, monkeypatch):
+    monkeypatch.setattr(search, "QUEUES_MAX", 1)
+    (server,) = await nodes.cluster("n1")
+    async with coord_core.connect_async(nodes.url()) as holder, coord_core.connect_async(nodes.url()) as other:
+        for path in ("/a", "/b"):
+            await holder.lock(path).acquire()
+        waits = [asyncio.ensure_future(other.lock(path).acquire()) for path in ("/a", "/b")]
+        await until_async(lambda: server._member_node._loop.census()[1].get("lock") == 2, "two waiters")
+        for path in ("/", "/locks"):
+            assert "a longer one may be missing" in (await open_console().get(path)).text
         for each in waits:
             each.cancel()
 

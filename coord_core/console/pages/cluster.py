@@ -56,6 +56,7 @@ async def overview(visit: Visit) -> Page:
         "headline": _headline_of(health, problems, homes),
         # Omit locks that a plugin's tasks wait for: they appear under `problems`, with the plugin's own counts.
         "queues": None if queues is None else [row for row in queues.rows if row.path not in queues.of_plugins][:_QUEUES_SHOWN],
+        "lacks_queues": queues is not None and queues.is_partial,
         "standing_by": 0 if queues is None else queues.standing_by,
     }
     return Page("cluster", facts)

@@ -27,7 +27,7 @@ _SEARCH_TIMEOUT_S = 20.0
 async def locks(visit: Visit) -> Page:
     """List locks: those that clients wait for first, or those that a search finds."""
     text, after = visit.given("q").strip(), visit.given("after")
-    facts: dict[str, Any] = {"q": text, "after": after, "queues": (), "sections": ()}
+    facts: dict[str, Any] = {"q": text, "after": after, "queues": (), "lacks_queues": False, "sections": ()}
     if text and not text.startswith("/"):
         searches: Searches = visit.request.app.state.searches
         try:
@@ -46,7 +46,8 @@ async def locks(visit: Visit) -> Page:
     found = await visit.ask(("locks", text, after), lambda client: by_name(client, visit.plugins, text, cursor))
     facts["sections"] = found.names.sections("Names")
     if not text and not after:
-        facts["queues"] = (await visit.ask("queues", lambda client: longest_queues(client, visit.plugins))).rows
+        queues = await visit.ask("queues", lambda client: longest_queues(client, visit.plugins))
+        facts |= {"queues": queues.rows, "lacks_queues": queues.is_partial}
     return Page("locks", {**facts, **await _result_variables(visit, found, facts["queues"])})
 
 
