@@ -93,7 +93,7 @@ def test_locks_show_and_locks_why_report_holders_and_waiters(cluster: Dev, clien
     assert "holder" in table
     assert "waiter" in table
     client.semaphore("/why/s", 1).acquire()
-    assert "1 of 1 permits taken, the oldest by " in coord("--url", cluster.url, "locks", "why", "/why/s").stdout
+    assert "1 of 1 permit taken, the oldest by " in coord("--url", cluster.url, "locks", "why", "/why/s").stdout
     assert ask(cluster, "locks", "show", "/why/s")["kind"] == "semaphore"
 
 
