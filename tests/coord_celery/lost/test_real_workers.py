@@ -5,7 +5,7 @@ import signal
 import time
 from contextlib import closing
 from pathlib import Path
-from urllib.parse import urlsplit
+from types import SimpleNamespace
 
 import pytest
 from celery import chord, states
@@ -16,6 +16,7 @@ from coord_celery.cluster.paths import lost_path
 from coord_core.client.lost_runs import LostRuns
 from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.relay import Relay
+from tests.support.cluster.nodes import Nodes
 from tests.support.tiers import more, slow
 from tests.support.waiting import until
 
@@ -132,15 +133,17 @@ def test_task_that_a_cold_shutdown_stops_fails_without_another_worker(shop, pool
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("pool", "signum"), [("prefork", signal.SIGTERM), ("threads", signal.SIGQUIT)])
-def test_task_fails_if_its_worker_is_killed_during_a_shutdown(make_shop, pool, signum):
+@pytest.mark.parametrize(
+    ("pool", "signum", "logged"), [("prefork", signal.SIGTERM, "Warm shutdown"), ("threads", signal.SIGQUIT, "kill_job")]
+)
+def test_task_fails_if_its_worker_is_killed_during_a_shutdown(make_shop, pool, signum, logged):
     """Celery cannot stop a thread, so even a cold shutdown waits for it."""
     shop = make_shop(**TTL)
     dying = shop.start_worker("-P", pool, "-c", "1", *TASKS)
     result = start(shop, f"{SHOP}.guarded", "k")
     shop.start_worker("-c", "1", *TASKS)
     dying.process.send_signal(signum)
-    until(lambda: " shutdown (" in dying.log.read_text(), "it shuts down")
+    until(lambda: logged in dying.log.read_text(), "it shuts down")
     dying.kill()
     assert_lost(result, dying)
 
@@ -227,6 +230,13 @@ def own_cluster(start_dev):
     return start_dev("--nodes", "1")
 
 
+@pytest.fixture
+def nodes():
+    with Nodes(1, network="proxy") as nodes:
+        nodes.start_all()
+        yield nodes
+
+
 @pytest.mark.slow
 def test_outage_of_thirty_seconds_fails_no_task(own_cluster, make_shop):
     shop = make_shop(own_cluster, ttl="15", url=own_cluster.url)
@@ -237,20 +247,22 @@ def test_outage_of_thirty_seconds_fails_no_task(own_cluster, make_shop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("pool", "also_from_broker"), [("prefork", False), ("prefork", True), ("threads", True)])
-def test_worker_that_is_cut_off_for_twenty_seconds_fails_no_task(own_cluster, make_shop, broker_url, pool, also_from_broker):
-    shop = make_shop(own_cluster, ttl="15", url=own_cluster.url)
+def test_worker_that_is_cut_off_for_twenty_seconds_fails_no_task(nodes, make_shop, broker_url, pool, also_from_broker):
+    url = nodes.url().partition("?")[0]
+    shop = make_shop(SimpleNamespace(url=url), ttl="15", url=url)
     start_bystander(shop)
-    with closing(Relay(own_cluster.url)) as to_coord, closing(Relay(broker_url)) as to_broker:
-        assert urlsplit(to_coord.url).port != urlsplit(own_cluster.url).port
+    with closing(Relay(broker_url)) as to_broker:
         direct = shop.environment
-        shop.environment = direct | {"SHOP_COORD_URL": to_coord.url}
+        shop.environment = direct | {
+            "SHOP_COORD_URL": url.replace("://", "://n1@")
+        }  # the proxies take it for a client on n1's host
         if also_from_broker:
             shop.environment |= {"SHOP_BROKER": to_broker.url, "SHOP_RESULTS": to_broker.url}
         worker = shop.start_worker("-P", pool, "-c", "3", *TASKS)
         shop.environment = direct
 
         def cut_off(is_on):
-            to_coord.fault = "silent" if is_on else None
+            (nodes.network.block if is_on else nodes.network.unblock)([("n1", "n1")])
             to_broker.fault = "closed" if is_on else None
 
         outlast(shop, worker, cut_off, 20)
