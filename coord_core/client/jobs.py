@@ -99,13 +99,10 @@ class Jobs:
         The job's owner is this client with the `label`.  If the job names a host, that replaces the client's.
         """
         full = self._core.full_path
-        owner = self._core._owner_with_label(label)
-        if job.owner.host:
-            owner = replace(owner, host=job.owner.host)
         operation = replace(
             job,
             path=full(job.path),
-            owner=owner,
+            owner=self._owner_of(job, label),
             needs=tuple(replace(need, path=full(need.path), pauses=tuple(map(full, need.pauses))) for need in job.needs),
             done=job.done and full(job.done),
             queued=job.queued and (full(job.queued[0]), job.queued[1]),
@@ -144,7 +141,7 @@ class Jobs:
         full = self._core.full_path
         operation = replace(
             job,
-            owner=self._core._owner_with_label(label),
+            owner=self._owner_of(job, label),
             permits=tuple(replace(held, path=full(held.path)) for held in job.permits),
             own_lock=job.own_lock and full(job.own_lock),
             will=job.will and replace(job.will, place=full(job.will.place)),
@@ -153,6 +150,10 @@ class Jobs:
         parts: list[Part] = []
         answer = self._client.run(partial(self._acquire, operation, held, parts), self._undo)
         return answer if isinstance(answer, Blocked) else parts
+
+    def _owner_of(self, job: AcquireAll | Retake, label: str) -> Owner:
+        owner = self._core._owner_with_label(label)
+        return replace(owner, host=job.owner.host) if job.owner.host else owner
 
     async def _acquire(self, operation: AcquireAll | Retake, held: list[tuple[str, bool]], into: list[Part]) -> Taken | Blocked:
         driver = self._core.driver()

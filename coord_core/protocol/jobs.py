@@ -73,6 +73,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     done: str = ""
     #: The name by which `Expire` finds it.  Several jobs can have the same.
     label: str = ""
+    #: What kind of work it is, for people: the name of a task.
+    title: str = ""
 
 
 class AcquireAll(OperationStruct, frozen=True, tag=46):

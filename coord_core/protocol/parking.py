@@ -230,6 +230,9 @@ class ParkedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reason: str = ""
     #: The number of deliveries that are stalled (`ParkingSettle`).  Those that have not expired also count as `called`.
     stalled: int = 0
+    #: For jobs: `Wait.title` and `AcquireAll.ordered` of the first one that waits.
+    title: str = ""
+    is_ordered: bool = False
 
 
 class ParkingState(AnswerStruct, frozen=True, tag=140):
@@ -255,6 +258,8 @@ class WaitingPiece(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since_ms: int
     #: Milliseconds until the parked message expires.  None: never.
     left_ms: int | None
+    #: For a job: `Wait.title`.
+    title: str = ""
 
 
 class ParkedListing(AnswerStruct, frozen=True, tag=141):

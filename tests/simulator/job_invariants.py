@@ -18,7 +18,7 @@ def check_jobs(machine: Machine) -> None:
     queues = [queue for _, queue in names.of_type(JobQueue)]
     assert {job.name: job for job in jobs} == {job.name: job for queue in queues for job in queue.pieces.values()}
     assert {room.name: room for room in rooms.values()} == dict(names.of_type(Room))
-    assert scheduler.needs_bytes == sum(job.terms.size + len(job.done) + len(job.label) for job in jobs)
+    assert scheduler.needs_bytes == sum(job.terms.size + len(job.done) + len(job.label) + len(job.title) for job in jobs)
     assert {each[-1] for each in scheduler._by_label.since()} == {job for job in jobs if job.label and job.delivery is None}
     by_done = defaultdict(set)
     for job in jobs:

@@ -44,6 +44,7 @@ What each version added:
         the state has the last finished run of each lock, and refuses a job whose work that run has done (`last_runs`)
         the consumer of a parking lot can commit single deliveries, and leave others stalled (`parking`)
         a consumer whose claim has ended cannot commit, even while its group has no consumer (`consumer_groups`)
+        a parked job has a title, which listings show (`jobs`)
         a key has a pending call, which a later one replaces, and a dispatcher sends (`pending`)
         a request gets no permit beyond its own limit, unless an operator has set one (`semaphores`)
         a value can be written on the condition that other paths are free (`values`)

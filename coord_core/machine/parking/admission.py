@@ -364,7 +364,8 @@ class Admission:
             return None
         terms = terms_of(operation, wait)
         failure = self._tables.check_capacity(lot, size_of(operation.id, wait.message))
-        if (size := self._scheduler.needs_bytes + terms.size + len(wait.done) + len(wait.label)) > NEEDS_BYTES_MAX:
+        size = self._scheduler.needs_bytes + terms.size + len(wait.done) + len(wait.label) + len(wait.title)
+        if size > NEEDS_BYTES_MAX:
             failure = failures.over_limit("bytes of the needs of all parked jobs", NEEDS_BYTES_MAX, size)
         failure = failure or self._names.check_capacity(3, 4 * PATH_BYTES_MAX)  # for the lot, the queue and the job
         found = failure or lot or self._tables.create(operation.path)
@@ -375,6 +376,7 @@ class Admission:
         queue = self._tables.job_queue(lot, operation.path, operation.key)
         job = Job(operation.id, entry.index, queue, terms, Progress())
         job.since_ms, job.grace_ms, job.done, job.label = entry.time_ms, wait.grace_ms, wait.done, wait.label
+        job.title = wait.title
         if former is not None and not former.expired:
             job.position, job.since_ms = former.position, former.since_ms
             if isinstance(former, Job):
@@ -450,7 +452,7 @@ def _check(operation: AcquireAll) -> Failed | None:
         return failure
     if not needs:
         return failures.invalid("needs", "must not be empty for a job that waits")
-    for name, text in (("group", wait.group), ("label", wait.label)):
+    for name, text in (("group", wait.group), ("label", wait.label), ("title", wait.title)):
         if not 0 <= failures.utf8_length(text) <= PIECE_KEY_BYTES_MAX:
             return failures.invalid(name, f"must be at most {PIECE_KEY_BYTES_MAX} bytes of UTF-8")
     if wait.done and (failure := failures.check_path(wait.done)) is not None:

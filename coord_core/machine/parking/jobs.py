@@ -78,7 +78,7 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
 
 
 class Job(Piece):
-    __slots__ = ("collecting", "done", "label", "number", "progress", "queue", "terms")
+    __slots__ = ("collecting", "done", "label", "number", "progress", "queue", "terms", "title")
 
     kind: ClassVar[str] = "job"
 
@@ -91,7 +91,7 @@ class Job(Piece):
         self.terms: Terms = other.terms if isinstance(other, Job) and other.terms == terms else terms
         self.progress = progress
         #: See `Wait`.
-        self.done = self.label = ""
+        self.done = self.label = self.title = ""
         #: Fires when it gives up the needs that it has claimed while it waits.
         self.collecting: Timer | None = None
 
@@ -101,7 +101,7 @@ class Job(Piece):
 
     @property
     def needs_bytes(self) -> int:
-        return self.terms.size + len(self.done) + len(self.label)
+        return self.terms.size + len(self.done) + len(self.label) + len(self.title)
 
     @property
     def route(self) -> str:
@@ -159,6 +159,7 @@ class JobRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     collecting: TimerRow | None
     done: str
     label: str
+    title: str = ""
 
 
 class JobQueueRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -172,8 +173,15 @@ def job_row(job: Job) -> tuple[JobRow, int]:
     queue, collecting = job.queue, None if job.collecting is None else job.collecting.row()
     # A row can be encoded later, so it needs a copy of what changes.
     progress = msgspec.structs.replace(job.progress)
-    row = JobRow(queue.path, queue.key, job.number, piece_row(job), job.terms, progress, collecting, job.done, job.label)
+    row = JobRow(queue.path, queue.key, job.number, piece_row(job), job.terms, progress, collecting, job.done, job.label, job.title)
     return row, _JOB_BYTES + job.needs_bytes + sum(map(len, (queue.path, queue.key, job.id, progress.room, progress.contest)))
+
+
+def job_state(job: Job) -> list[object]:
+    """Return a job for the digest.  Without a title, that is the same as in a release that has no titles."""
+    row, _ = job_row(job)
+    fields: list[object] = list(msgspec.to_builtins(row))
+    return fields if job.title else fields[:-1]
 
 
 def route_path(lot_path: str, route: str, *, for_rates: bool = False) -> str:

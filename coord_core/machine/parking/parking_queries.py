@@ -125,7 +125,11 @@ def info(
 
 def _describe_key(queue: KeyQueue, entry: CurrentEntry, reason: str, path: str) -> ParkedKey:
     oldest_ms = entry.age_ms(queue.waiting[0].since_ms) if queue.waiting else 0
-    return ParkedKey(queue.key, path, len(queue.waiting), len(queue.called), oldest_ms, reason, queue.stalled)
+    counts = (len(queue.waiting), len(queue.called))
+    first = queue.waiting[0] if queue.waiting else None
+    if isinstance(first, Job):
+        return ParkedKey(queue.key, path, *counts, oldest_ms, reason, queue.stalled, first.title, first.terms.ordered)
+    return ParkedKey(queue.key, path, *counts, oldest_ms, reason, queue.stalled)
 
 
 def listing(lot: Lot | None, query: ParkedList, entry: CurrentEntry) -> ParkedListing:
@@ -139,9 +143,9 @@ def listing(lot: Lot | None, query: ParkedList, entry: CurrentEntry) -> ParkedLi
 
 
 def _describe_waiting_message(piece: Piece, entry: CurrentEntry) -> WaitingPiece:
-    return WaitingPiece(
-        piece.id, entry.age_ms(piece.since_ms), None if piece.timer is None else piece.timer.deadline_ms - entry.time_ms
-    )
+    left_ms = None if piece.timer is None else piece.timer.deadline_ms - entry.time_ms
+    title = piece.title if isinstance(piece, Job) else ""
+    return WaitingPiece(piece.id, entry.age_ms(piece.since_ms), left_ms, title)
 
 
 # --- properties ------------------------------------------------------------------------------------------------------------------

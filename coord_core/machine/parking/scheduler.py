@@ -66,7 +66,17 @@ from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.sorted_list import SortedList
 from coord_core.machine.base.timers import Timer
 from coord_core.machine.base.versions import VERSION_LOCK_ORDER, VERSION_RATE_LANES
-from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, JobQueueRow, JobRow, contest_path, delayed_path, job_row
+from coord_core.machine.parking.jobs import (
+    CONTEST,
+    Job,
+    JobQueue,
+    JobQueueRow,
+    JobRow,
+    contest_path,
+    delayed_path,
+    job_row,
+    job_state,
+)
 from coord_core.machine.parking.key_queues import restore_piece
 from coord_core.machine.parking.lock_order import ListedJob, LockOrder
 from coord_core.machine.parking.parking_tables import ParkingTables
@@ -682,7 +692,7 @@ class Scheduler(WithoutHolders):
     # --- the `Resource` interface -------------------------------------------------------------------------------------------------
 
     def state(self) -> list[Any]:
-        return [msgspec.to_builtins(job_row(job)[0]) for _, job in self._names.of_type(Job)]
+        return [job_state(job) for _, job in self._names.of_type(Job)]
 
     def row(self, path: str, job: Job) -> tuple[JobRow, int]:
         return job_row(job)
@@ -693,7 +703,7 @@ class Scheduler(WithoutHolders):
             queue, lot = _restored_queue(self._tables, row.path, row.key), self._tables.restored(row.path)
             job = queue.pieces[row.piece.id] = Job(row.piece.id, row.number, queue, row.terms, row.progress)
             restore_piece(job, row.piece)
-            job.done, job.label = row.done, row.label
+            job.done, job.label, job.title = row.done, row.label, row.title
             if job.delivery is None:
                 self._start_waiting(job)
             elif not job.expired:

@@ -323,7 +323,7 @@ class Pending(WithoutHolders):
                 route=given.route,
                 state=_state_of(key, call, now_ms),
                 since_ms=self._entry.age_ms(call.since_ms),
-                due_in_ms=call.due_ms - now_ms,
+                due_in_ms=call.due_ms - now_ms if call.due_ms > now_ms else -self._entry.age_ms(call.due_ms),
                 size=len(given.message),
                 message=given.message if with_messages else b"",
             )

@@ -293,6 +293,7 @@ SemaphoreInfo skip
 ReadWriteInfo skip
 BarrierInfo skip
 ParkedList skip
+Wait title
 Will place id subject summary note
 EndDoubt session
 WithdrawRuns path session

@@ -5,7 +5,7 @@ They are left out while the machine version lacks them, by the leader if its rel
 
 from msgspec.structs import replace
 
-from coord_core.protocol.jobs import AcquireAll
+from coord_core.protocol.jobs import AcquireAll, Wait
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
 from coord_core.protocol.semaphores import SemaphoreRelease
@@ -26,7 +26,9 @@ def without_optional_fields[T](record: T) -> T:
         case SemaphoreRelease():
             return replace(record, succeeded=False)
         case AcquireAll():
-            return replace(record, called=(), in_order=False, will=None)
+            return replace(record, called=(), in_order=False, will=None, wait=without_optional_fields(record.wait))
+        case Wait():
+            return replace(record, title="")
         case TopicCommit() | TopicRelease():
             return replace(record, token=0)
         case ValueSet():

@@ -210,6 +210,12 @@ def name_of_app(app_name: str | None) -> str:
     return unquote(_segment(app_name or "", NAME_BYTES_MAX))
 
 
+@functools.lru_cache(maxsize=1024)
+def shown_name(task_name: str) -> str:
+    """Return a task's name as it is read from its paths."""
+    return unquote(_segment(task_name, NAME_BYTES_MAX))
+
+
 def lot_path(app_name: str | None) -> str:
     """Return the path of the parking lot for an app's tasks."""
     return app_path(app_name, "waiting")

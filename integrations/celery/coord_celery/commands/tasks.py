@@ -23,7 +23,7 @@ from coord_celery.watching.monitoring.task_info import State, TaskInfo
 from coord_celery.watching.reports.queues import AppReport, measure_once
 from coord_core import AsyncClient
 from coord_core.client.for_plugins import gather
-from coord_core.text import escaped, show_duration
+from coord_core.text import escaped, plural, show_duration
 
 #: Only a publish would show an alarm, and RabbitMQ would keep its connection.  So `why` does not check them.
 _ALARMS = "RabbitMQ's memory and disk alarms"
@@ -79,7 +79,7 @@ def tasks(
     if len(shown) < len(found):
         click.echo(f"these are {limit} of {len(found)}: use a greater --limit, or more words", err=True)
     if overview.unnamed:
-        click.echo(f"{overview.unnamed} more tasks wait, whose ids are not known", err=True)
+        click.echo(f"{plural(overview.unnamed, 'more task waits', 'more tasks wait')}, whose ids are not known", err=True)
     histories = [history for namespace in overview.namespaces for history in namespace.histories.values()]
     if any(history.is_topic_longer or len(history.tasks) >= TASKS_MAX for history in histories):
         click.echo("older tasks are missing: `celery coord topic read` prints all events of coord_events_topic", err=True)
@@ -93,6 +93,8 @@ def workers(ctx: click.Context, as_json: bool) -> None:
     rows = list[dict[str, object]]()
     for worker in (worker for each in read_overview(ctx.obj.app).namespaces for worker in each.snapshot.workers):
         info = {} if worker.info is None else _as_dict(worker.info)
+        if worker.is_silent:
+            info["activity"] = "silent"
         rows.append({"app": worker.app, "host": worker.owner.host.partition(" ")[0], "pid": worker.owner.pid, **info})
     columns = ("name", "app", "host", "pid", "pool", "concurrency", "queues", "activity")
     cells = ([_cell(row.get(column)) for column in columns] for row in rows)

@@ -8,7 +8,8 @@ both the broker's host and the app's name differ: the same broker is often spell
 another name than the worker's.  An unknown part is no difference.
 
 Other processes see the project of a lock's holder as part of its host, such as "web1 shop@redis1:6379/13".  A holder or a stored
-reservation that names no project belongs to every project.
+reservation that names no project belongs to every project.  If no path of a run's locks has the name of its task, the host has
+that, too: "web1 shop.export shop@redis1:6379/13".
 """
 
 import logging
@@ -16,7 +17,7 @@ import socket
 from dataclasses import dataclass
 from functools import cache, cached_property
 from typing import Any
-from urllib.parse import parse_qs, quote
+from urllib.parse import parse_qs, quote, unquote
 
 from celery import Celery
 
@@ -28,6 +29,7 @@ logger = logging.getLogger("coord.celery")
 
 #: Maximum length of each part of a project's identity.  The identity is sent in a client's host name, which has at most 255 bytes.
 _PART_MAX = 60
+_HOST_BYTES_MAX = 255
 
 #: Transport options that separate projects in one database.
 _PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
@@ -74,7 +76,8 @@ class Project:
     @classmethod
     def of_owner(cls, owner: Owner) -> Project:
         """Return the project of the process that holds a lock."""
-        return cls.parse(owner.host.partition(" ")[2])
+        _, _, rest = owner.host.partition(" ")
+        return cls.parse(rest.rpartition(" ")[2])
 
     @property
     def name(self) -> str:
@@ -102,6 +105,18 @@ class Project:
         if _differ(self.database, project.database):
             return True
         return _differ(self.broker, project.broker) and _differ(self.app, project.app)
+
+
+def host_with_task(host: str, task_name: str) -> str:
+    """Add the name of a task to a `Project.machine`, if it fits."""
+    named = host.replace(" ", f" {quote(task_name, safe='')} ", 1)
+    return named if len(named.encode()) <= _HOST_BYTES_MAX else host
+
+
+def task_of_owner(owner: Owner) -> str:
+    """Return the name that `host_with_task` has added; "" if there is none."""
+    _, _, rest = owner.host.partition(" ")
+    return unquote(rest.rpartition(" ")[0])
 
 
 def _differ(one: str, other: str) -> bool:

@@ -18,7 +18,6 @@ from celery.exceptions import Ignore, Reject, Retry
 
 from coord_celery.adapter.frames import is_from_function_of_user
 from coord_celery.adapter.request import Revoked
-from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster.paths import WORKFLOW_TASK, is_spare, task_ids_of
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.config.project import Project
@@ -43,7 +42,6 @@ from coord_celery.messages.stamps import WorkflowExecution, stamp_in
 from coord_celery.pending.duplicate import is_still_reserved
 from coord_celery.pool import arrival_order, time_limits
 from coord_celery.reservations import replies
-from coord_celery.reservations.result_kind import ResultKind
 from coord_celery.running import direct_calls, ending, joining, outdated, results, standing_in, unchecked
 from coord_celery.running.decide import (
     RUN,
@@ -63,7 +61,7 @@ from coord_celery.running.run_state import Run
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.waiting import parking
 from coord_core import Owner, errors
-from coord_core.client.jobs import NO_OWNER, Jobs
+from coord_core.client.jobs import Jobs
 from coord_core.protocol.jobs import JOBS_WAITING_MAX, LOCK, RATE, AcquireAll, Blocked, Need, Wait
 from coord_core.protocol.lost_runs import Will
 
@@ -478,7 +476,7 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
         path=parking.parking_path(run.task.app),
         key=run.demand.waiting_queue,
         id=parked_id,
-        owner=_owner_of(run),
+        owner=run.owner,
         needs=needs,
         turn=turn_queue,
         overtakes=_overtakes(run),
@@ -501,16 +499,6 @@ def _will_of(run: Run) -> Will | None:
     if run.takes_lock:
         run.will = will_of(run.task, run.request, run.key)
     return run.will
-
-
-def _owner_of(run: Run) -> Owner:
-    """Return the owner of the run's locks, which tells duplicates if they cannot expect the usual result."""
-    if not run.options.rules.reserves:
-        return NO_OWNER
-    kind = ResultKind.of_call(run.task, run.request.id, ignores_result=ignores_result(run.task, run.request))
-    if kind is None:
-        return NO_OWNER
-    return Owner(kind.host_of_holder(run.task.app.coord_link.settings.project), pid=0)
 
 
 def _message_lock(run: Run) -> str:

@@ -25,7 +25,7 @@ from coord_celery.running.run_state import Run
 from coord_celery.throttled_log import ThrottledLog
 from coord_celery.worker.session import WorkerSession
 from coord_core import Client, SessionState, errors
-from coord_core.client.jobs import NO_OWNER, Jobs, Part
+from coord_core.client.jobs import Jobs, Part
 from coord_core.protocol.jobs import LOST_SESSIONS_MAX, Blocked, HeldPermits, Retake
 from coord_core.types import SessionId
 
@@ -148,7 +148,7 @@ class _Retaker:
             else:
                 permits.append(HeldPermits(path, needs[path].amount, needs[path].limit, part.grant.token))
         checks_label = run.options.rules.locks and self._may_have_copies()
-        return Jobs(client).retake(Retake(NO_OWNER, tuple(permits), lost, own_lock, checks_label, run.will), run.label)
+        return Jobs(client).retake(Retake(run.owner, tuple(permits), lost, own_lock, checks_label, run.will), run.label)
 
     def _may_have_copies(self) -> bool:
         """Whether the broker may have delivered the message again.  Otherwise a holder with the task's id is another message."""

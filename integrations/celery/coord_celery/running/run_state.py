@@ -10,8 +10,10 @@ from typing import Any, ClassVar, Protocol, Self
 
 from celery.app.task import Context
 
+from coord_celery.adapter.tracer import ignores_result
 from coord_celery.cluster.link import AppLink, ProcessConnection, ProducerConnection
 from coord_celery.cluster.paths import DIRECT_PREFIX, KEY_BYTES_MAX, is_lock_of, parked_id
+from coord_celery.config.project import host_with_task
 from coord_celery.definition.call_key import Keyed, KeyInternals, PassedOn, arguments_for_key, as_received, key_of_call
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.needs import Demand, Use, demand_of
@@ -37,11 +39,12 @@ from coord_celery.pending.unticketed import UnticketedCall, ticket_of
 from coord_celery.pool.shared_state import LossPolicy, Slot, StopCause
 from coord_celery.pool.stoppable import Stoppable
 from coord_celery.reservations.call_time import CallTime
+from coord_celery.reservations.result_kind import ResultKind
 from coord_celery.running.decide import RUN, Action, Outcome
 from coord_celery.worker import old_workers
 from coord_core import Grant, SessionView, errors
-from coord_core.client.jobs import Jobs, Part
-from coord_core.protocol.base import Moment
+from coord_core.client.jobs import NO_OWNER, Jobs, Part
+from coord_core.protocol.base import Moment, Owner
 from coord_core.protocol.jobs import PERMITS, RATE, Need
 from coord_core.protocol.locks import LockBroken
 from coord_core.protocol.lost_runs import Will
@@ -375,6 +378,22 @@ class Run:
         if self.options.rules.locks or self.may_have_run_before:
             return True
         return bool(self.options.limits) and not self.is_inline
+
+    @property
+    def owner(self) -> Owner:
+        """The owner of its locks.  It tells duplicates if they cannot expect the usual result, and operators the task's name."""
+        rules = self.options.rules
+        project = self.task.app.coord_link.settings.project
+        kind = None
+        if rules.reserves:
+            kind = ResultKind.of_call(self.task, self.request.id, ignores_result=ignores_result(self.task, self.request))
+        if kind is None and rules.locks:
+            return NO_OWNER
+
+        host = project.machine if kind is None else kind.host_of_holder(project)
+        if not rules.locks:
+            host = host_with_task(host, self.task.name)
+        return Owner(host, pid=0)
 
     @property
     def lock_path(self) -> str:

@@ -33,7 +33,7 @@ import msgspec
 from celery import Celery, Task
 from msgspec.structs import replace
 
-from coord_celery.cluster.paths import OUTBOX_PATH, lot_path, parked_id, spare_id
+from coord_celery.cluster.paths import OUTBOX_PATH, lot_path, parked_id, shown_name, spare_id
 from coord_celery.definition.needs import Demand
 from coord_celery.messages.copies import held_long_s, is_redelivered, run_record_path
 from coord_celery.messages.headers import (
@@ -129,7 +129,8 @@ def _wait(task: Task, demand: Demand, id: str, message: TaskMessage) -> Wait:
     stored = _encode_for_parking(task, message, demand.waiting_queue, id)
     message_id = message.headers[PARKED_HEADER].partition(" ")[0]
     done = run_record_path(task, message_id)
-    return Wait(stored, claim_ms=round(1000 * CLAIM_S), grace_ms=demand.grace_ms, group=demand.group, done=done)
+    title = shown_name(task.name)
+    return Wait(stored, claim_ms=round(1000 * CLAIM_S), grace_ms=demand.grace_ms, group=demand.group, done=done, title=title)
 
 
 def park_at_lock(task: Task, lock: str, *, timeout: float | None, joins: str | None = None) -> None:

@@ -77,6 +77,8 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     freeze: Freeze | None = None
     #: The worker's release of coord.  Workers of release 0.9 name none.
     release: str = ""
+    #: When it last lost its connection to the broker.  Celery then drops the tasks that it has received and not started.
+    disconnected_at: Seconds = 0
 
     @classmethod
     def of(cls, worker: Any) -> WorkerInfo:

@@ -32,6 +32,7 @@ _GAUGES = {
     "queue_messages": ("Messages that no worker has taken.  Missing if that is not known.", "app", "queue"),
     "queue_stalled_seconds": ("For how long the queue has had messages without getting shorter.", "app", "queue"),
     "waiting_tasks": ("Tasks that wait in the cluster: for a limit or a lock, or as pending calls of a kind of task.", "limit"),
+    "counts_incomplete": ("Whether the cluster has more locks or keys than are read, so that `waiting_tasks` may be too low.",),
     "oldest_wait_seconds": ("For how long the oldest of these tasks has waited.", "limit"),
     "limit_taken": ("How much of the limit is taken; with keys, of the fullest one.", "limit"),
     "limit_size": ("How much of the limit can be taken at a time.", "limit"),
@@ -86,6 +87,7 @@ def _kinds(namespace: Namespace) -> list[tuple[str, Runs]]:
 
 def _samples(namespace: Namespace) -> Iterator[_Sample]:
     now = time.time()
+    yield "counts_incomplete", namespace.snapshot.is_cut
     for app in namespace.apps:
         yield from _app_samples(app)
     for limit in namespace.limits[:NAMES_MAX]:

@@ -6,7 +6,7 @@ In their addresses, `project` is the namespace of an app, below that of the cons
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import replace
 from datetime import UTC, datetime, tzinfo
 from http import HTTPStatus
@@ -76,7 +76,7 @@ def link_to(visit: Visit, problem: Problem) -> str:
 
 def shared_context(overview: Overview) -> dict[str, Any]:
     """Return the variables that all templates get."""
-    return {"overview": overview, "states": _STATES, "now": time.time(), "app_note": APP_NOTE}
+    return {"overview": overview, "partial": overview.partial_states, "states": _STATES, "now": time.time(), "app_note": APP_NOTE}
 
 
 class TaskPages:
@@ -101,7 +101,7 @@ class TaskPages:
         given = {name: visit.given(name) for name in _LIST_PARAMETERS}
         overview = await self.overview(visit, topic=given["topic"])
         tasks = _select_tasks(overview, given)
-        counts = Counter(task.shown_state for task in tasks)
+        counts, partial = _count_selected(overview, tasks, given)
 
         state = visit.given("state")
         if state:
@@ -117,6 +117,7 @@ class TaskPages:
             "given": given,
             "state": state,
             "counts": counts,
+            "partial": partial,
             "tasks": tasks[start : start + _TASK_ROWS],
             "start": start,
             "total": len(tasks),
@@ -127,9 +128,10 @@ class TaskPages:
     async def task(self, visit: Visit) -> Page:
         overview = await self.overview(visit)
         given_id = visit.given("id")
-        task = _find_task(overview, given_id, visit.given("project"))
+        project = visit.given("project")
+        task = _find_task(overview, given_id, project) or _find_reported_task(overview, given_id, project)
         if task is None:
-            return Page("celery/no_task", {"it": shared_context(overview) | {"id": given_id}}, status=HTTPStatus.NOT_FOUND)
+            return _no_task_page(overview, given_id, project)
 
         namespace = _find_namespace(overview, task.namespace)
         record = TaskRecord(task.id)
@@ -173,7 +175,7 @@ class TaskPages:
         problems = _problems_of(overview, project, about="kind", subject=name)
         is_mentioned = bool(changes or problems)
         if kind not in overview.summaries and not is_mentioned:
-            return Page("celery/no_task", {"it": shared_context(overview) | {"id": name}}, status=HTTPStatus.NOT_FOUND)
+            return _no_task_page(overview, name, project)
 
         namespace = _find_namespace(overview, project)
         tasks = overview.by_name.get(kind, ())
@@ -183,6 +185,7 @@ class TaskPages:
             "project": project,
             "name": name,
             "summary": summary,
+            "partial": overview.partial_states_of_kinds,
             "changes": changes,
             "problems": [problem for problem in problems if problem.kind is not Kind.LOGGED],  # "changes" has the log messages
             "curves": _chart_curves(tasks, summary),
@@ -248,6 +251,27 @@ def _find_task(overview: Overview, task_id: str, project: str) -> TaskInfo | Non
     return None
 
 
+def _find_reported_task(overview: Overview, task_id: str, project: str) -> TaskInfo | None:
+    """Look a task up among the last successes and failures that workers have reported."""
+    for (path, name), runs in overview.runs.items():
+        if project not in ("", path):
+            continue
+        for run, state in ((runs.success, State.SUCCEEDED), (runs.failure, State.FAILED)):
+            if run is not None and task_id and run.task_id == task_id:
+                return TaskInfo(path, task_id, name, state=state, since=run.at, exception=run.detail, runtime=run.took or None)
+    return None
+
+
+def _no_task_page(overview: Overview, wanted: str, project: str) -> Page:
+    """Only complete events prove that there is no such task."""
+    namespaces = [namespace for namespace in overview.namespaces if project in ("", namespace.path)]
+    lacks_events = any(not namespace.histories for namespace in namespaces)
+    may_exist = bool(wanted) and (lacks_events or overview.is_cut or bool(overview.unnamed))
+    context = {"id": wanted, "may_exist": may_exist}
+    status = HTTPStatus.OK if may_exist else HTTPStatus.NOT_FOUND
+    return Page("celery/no_task", {"it": shared_context(overview) | context}, status=status, refresh_s=3)
+
+
 async def _read_events(visit: Visit, topic: str, history: History, record: TaskRecord) -> Sequence[FullEvent]:
     cache_key = ("celery task", topic, record.id, tuple(record.offsets[-1:]))
     return await visit.ask(cache_key, lambda client: history.events_of(client.topic(topic), record.id), fresh_s=10.0)
@@ -303,7 +327,7 @@ def _select_tasks(overview: Overview, given: Mapping[str, str]) -> Sequence[Task
     """Return the tasks that match the query parameters."""
     tasks = overview.tasks
     if given["name"]:
-        tasks = overview.by_name.get((given["project"], given["name"]), ())
+        tasks = [task for task in tasks if task.name == given["name"]]
 
     filters = {"namespace": given["project"], "key": given["key"], "worker": given["worker"]}
     for field, wanted in filters.items():
@@ -314,6 +338,18 @@ def _select_tasks(overview: Overview, given: Mapping[str, str]) -> Sequence[Task
     if given["from"] or given["to"] or given["last"]:
         tasks = _in_period(tasks, given)
     return tasks
+
+
+def _count_selected(overview: Overview, tasks: Sequence[TaskInfo], given: Mapping[str, str]) -> tuple[Counter[str], Set[str]]:
+    """Return the numbers of the tasks that match the query parameters by state, and the states that may have more."""
+    counts = Counter(task.shown_state for task in tasks)
+    if any(given[name] for name in ("key", "worker", "find", "from", "to", "last")):
+        return counts, overview.partial_states_of_tasks
+
+    for (project, name), unlisted in overview.unlisted.items():
+        if given["project"] in ("", project) and given["name"] in ("", name):
+            counts[State.WAITING] += unlisted
+    return counts, overview.partial_states_of_kinds if given["name"] else overview.partial_states
 
 
 def _in_period(tasks: Sequence[TaskInfo], given: Mapping[str, str]) -> Sequence[TaskInfo]:

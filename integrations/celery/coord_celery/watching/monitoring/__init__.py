@@ -3,6 +3,7 @@
     projects.py     finds the namespaces that Celery apps use
     snapshot.py     what the cluster has now: workers and their reports, holders of locks, parked tasks, queued tasks
     losses.py       its part about tasks that were lost with their worker, and their dismissal
+    parked.py       its part about the queues of parked tasks
     apps.py         the workers, broker and queues of each app, and their problems
     schedules.py    periodic tasks, and the beats that publish them
     periodic.py     whether each periodic task has succeeded since it was due

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from coord_celery.config.project import Project
-from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, START_A_WORKER, Kind, Level, Problem, ago
+from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, START_A_WORKER, Kind, Level, Problem, ago, first_names
 from coord_celery.watching.monitoring.snapshot import Snapshot, Worker
 from coord_celery.watching.reports.queues import MEASURE_S, QUEUES_MAX, REFRESH_S, AppReport, QueueReport
 from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, MORE_QUEUES, WorkerInfo
@@ -25,7 +25,7 @@ class Queue:
     workers: Sequence[WorkerInfo]
     #: None: its length is not known.
     report: QueueReport | None
-    #: Whether it may have other consumers: the broker counts some, or a worker has more queues than it can list.
+    #: Whether it may have other consumers: the broker counts some, a worker is silent, or one has more queues than it can list.
     may_have_others: bool
 
     @property
@@ -50,7 +50,7 @@ class App:
 
     @property
     def active(self) -> Sequence[WorkerInfo]:
-        """The workers that are not shutting down."""
+        """The workers that are neither silent nor shutting down."""
         return _active(self.workers)
 
     @property
@@ -76,7 +76,13 @@ def apps_of(snapshot: Snapshot) -> list[App]:
 
 
 def _active(workers: Sequence[Worker]) -> list[WorkerInfo]:
-    return [worker.info for worker in workers if worker.info is not None and not worker.info.is_stopping]
+    infos = [worker.info for worker in workers if worker.info is not None and not worker.is_silent]
+    return [info for info in infos if not info.is_stopping]
+
+
+def _silent(workers: Sequence[Worker]) -> list[WorkerInfo]:
+    infos = [worker.info for worker in workers if worker.info is not None and worker.is_silent]
+    return [info for info in infos if not info.is_stopping]
 
 
 def _build_app(name: str, snapshot: Snapshot) -> App:
@@ -84,6 +90,7 @@ def _build_app(name: str, snapshot: Snapshot) -> App:
     report = _current_report(name, workers, snapshot)
     consumers = _consumers_by_queue(workers, snapshot)
     has_unlisted_consumers = MORE_QUEUES in consumers or snapshot.has_more_workers
+    of_silent_workers = {queue for info in _silent(workers) for queue in info.queues}
 
     queue_reports = {}
     if report and not report.broker_error:
@@ -93,7 +100,7 @@ def _build_app(name: str, snapshot: Snapshot) -> App:
     for queue_name in _queue_names(workers, snapshot.reports.get(name)):
         queue_report = queue_reports.get(queue_name)
         broker_counts_consumers = queue_report is not None and queue_report.consumers != 0
-        may_have_others = has_unlisted_consumers or broker_counts_consumers
+        may_have_others = has_unlisted_consumers or broker_counts_consumers or queue_name in of_silent_workers
         queues.append(Queue(queue_name, consumers.get(queue_name, ()), queue_report, may_have_others))
     return App(name, workers, report, queues)
 
@@ -129,7 +136,7 @@ def _queue_names(workers: Sequence[Worker], last_report: AppReport | None) -> li
     names: set[str] = set()
     if last_report is not None:
         names.update(queue.name for queue in last_report.queues)
-    for info in _active(workers):
+    for info in (*_active(workers), *_silent(workers)):
         names.update(info.queues)
     return sorted(names - {MORE_QUEUES})
 
@@ -213,6 +220,9 @@ def _backlog_problem(queue: Queue, report: QueueReport, app: App, namespace: str
         statement = f"{backlog}, which was last empty {ago(report.filled_at)} ago"
 
     to_do = "Start more workers, or give long tasks a queue of their own"
+    silent_names = [worker.name for worker in _silent(app.workers) if queue.name in worker.queues]
+    if silent_names:
+        to_do = f"Check whether {first_names(silent_names)} still runs"
     long_tasks = [worker.long_task for worker in queue.workers if worker.long_task]
     if long_tasks:
         longest = min(long_tasks, key=lambda task: task.since)
@@ -258,10 +268,15 @@ def check_presence(app: App, namespace: str) -> Iterator[Problem]:
 
 def check_coverage(app: App, namespace: str) -> Iterator[Problem]:
     """Report what could not be checked."""
-    silent_workers = [worker for worker in app.workers if worker.info is None]
-    if silent_workers:
-        verb = "reports" if len(silent_workers) == 1 else "report"
-        statement = f"{plural(len(silent_workers), 'worker')} of {app.name} {verb} nothing"
+    if silent_names := sorted(worker.name for worker in _silent(app.workers)):
+        statement = f"coord has no sign of life from {first_names(silent_names)}"
+        to_do = "A worker that is cut off, was killed, or has shut down while coord was down stays listed until its session expires"
+        yield Problem("notice", Kind.UNKNOWN, statement, to_do, namespace, about="workers")
+
+    unregistered = [worker for worker in app.workers if worker.info is None]
+    if unregistered:
+        verb = "reports" if len(unregistered) == 1 else "report"
+        statement = f"{plural(len(unregistered), 'worker')} of {app.name} {verb} nothing"
         to_do = "Failures and missed periodic tasks may be missing here. Unless such a worker is just starting, read its log"
         yield Problem("notice", Kind.UNKNOWN, statement, to_do, namespace, about="workers")
 

@@ -14,7 +14,7 @@ from coord_core.client.for_plugins import fetch_pause_left_s
 
 #: How many limits of a namespace are read, and how many keys of each.
 _LIMITS_MAX = 200
-_KEYS_MAX = 200
+_KEYS_MAX = 1_000
 #: The name for all locks and limits that no worker has reported, such as those of workflows.
 OTHER = "other"
 
@@ -37,6 +37,8 @@ class LimitState:
     gates: list[LimitGate] = field(default_factory=list)
     #: When the pause of all its keys ends.
     paused_until: float | None = None
+    #: Whether more of its keys are in use than were read.
+    has_more_keys: bool = False
 
     @property
     def fullest(self) -> Gate | None:
@@ -142,7 +144,8 @@ async def _with_shared_gates(client: AsyncClient, limits: Mapping[str, LimitStat
     gates = dict(known)
     reads = [_read_shared(client, path, limit) for path, limit in limits.items() if limit.info.is_shared]
     for shared_gates in await asyncio.gather(*reads):
-        gates = {gate.path: gate for gate in shared_gates} | gates  # a known gate wins, because it also describes its waiting tasks
+        for gate in shared_gates:
+            gates.setdefault(gate.path, gate)  # a known gate wins, because it also describes its waiting tasks
 
     for path, limit in limits.items():
         if limit.paused_until is not None:
@@ -162,6 +165,7 @@ async def _read_shared(client: AsyncClient, root: str, limit: LimitState) -> lis
         return []
 
     limit.paused_until = time.time() + pause_left_s if pause_left_s else None
+    limit.has_more_keys = limit.info.has_keys and listing.next is not None
     rows = {row.path.removeprefix(client.namespace): row for row in listing.rows}
     return [Gate(path).with_holders(row) for path, row in rows.items() if root in _prefixes(path)]
 

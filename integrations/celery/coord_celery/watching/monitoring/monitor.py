@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import cached_property
 from operator import attrgetter
@@ -23,7 +23,7 @@ from coord_celery.watching.monitoring.schedules import read_schedules
 from coord_celery.watching.monitoring.snapshot import READ_MAX, Snapshot, take_snapshot
 from coord_celery.watching.monitoring.states import RECENT_S
 from coord_celery.watching.monitoring.statistics import Summary, grouped
-from coord_celery.watching.monitoring.task_info import State, TaskInfo
+from coord_celery.watching.monitoring.task_info import SCHEDULED, State, TaskInfo
 from coord_celery.watching.monitoring.workflows import read_holders
 from coord_celery.watching.reports.outcomes import Runs
 from coord_celery.watching.reports.queues import AppReport
@@ -42,6 +42,7 @@ class Overview:
     namespaces: Sequence[Namespace]
     #: Whether the overview is truncated: there are more namespaces, locks, reserved keys or queues of waiting tasks than were read.
     is_cut: bool
+    has_more_namespaces: bool = False
 
     @cached_property
     def tasks(self) -> Sequence[TaskInfo]:
@@ -62,11 +63,38 @@ class Overview:
 
     @cached_property
     def counts(self) -> Mapping[str, int]:
-        """The numbers of tasks by `TaskInfo.shown_state`, with `reported_ends`."""
+        """The numbers of tasks by `TaskInfo.shown_state`, with `unlisted` and `reported_ends`."""
         counts = Counter(task.shown_state for task in self.tasks)
+        counts[State.WAITING] += self.unnamed
         for ends in self.reported_ends.values():
             counts.update(ends)
         return counts
+
+    @cached_property
+    def unlisted(self) -> Mapping[tuple[str, str], int]:
+        """How many tasks wait that `tasks` lacks because their ids are not known, by namespace and name."""
+        return {(each.path, name): count for each in self.namespaces for name, count in each.unlisted_by_name.items()}
+
+    @cached_property
+    def partial_states(self) -> Set[str]:
+        """The states whose `counts` are lower bounds."""
+        if self.has_more_namespaces:
+            return {*State, SCHEDULED}
+        return {state for namespace in self.namespaces for state in namespace.partial_states}
+
+    @cached_property
+    def partial_states_of_kinds(self) -> Set[str]:
+        """The same for `summaries`.  A waiting task whose name is not known can be of any kind."""
+        if any(not name for _, name in self.unlisted):
+            return self.partial_states | {State.WAITING}
+        return self.partial_states
+
+    @cached_property
+    def partial_states_of_tasks(self) -> Set[str]:
+        """The same for any selection of `tasks`."""
+        if self.unlisted:
+            return self.partial_states | {State.WAITING}
+        return self.partial_states
 
     @cached_property
     def reported_ends(self) -> Mapping[tuple[str, str], Mapping[str, int]]:
@@ -107,7 +135,8 @@ class Overview:
     @cached_property
     def summaries(self) -> Mapping[tuple[str, str], Summary]:
         """The summary of each kind of task, by namespace and name."""
-        return {kind: Summary.of(self.by_name.get(kind, ())) for kind in self.by_name.keys() | self.runs.keys()}
+        kinds = self.by_name.keys() | self.runs.keys() | self.unlisted.keys()
+        return {kind: Summary.of(self.by_name.get(kind, ()), unlisted=self.unlisted.get(kind, 0)) for kind in kinds}
 
     @cached_property
     def runs(self) -> Mapping[tuple[str, str], Runs]:
@@ -157,7 +186,9 @@ class Overview:
         parts = [
             plural(worker_count, "worker"),
             plural(len(measured_queues), "queue"),
-            plural(len(self.by_name.keys() | self.runs.keys()), "kind of task", "kinds of tasks"),
+            plural(
+                len({kind for kind in (*self.by_name, *self.runs, *self.unlisted) if kind[1]}), "kind of task", "kinds of tasks"
+            ),
         ]
         if active_entries:
             parts.append(plural(len(active_entries), "periodic task"))
@@ -226,7 +257,7 @@ class Monitor:
         """
         namespaces = await asyncio.gather(*(self._read_namespace(client, path, projects, timeout) for path in projects.namespaces))
         is_cut = projects.is_cut or any(namespace.snapshot.is_cut for namespace in namespaces)
-        return Overview([namespace for namespace in namespaces if not namespace.is_empty], is_cut)
+        return Overview([namespace for namespace in namespaces if not namespace.is_empty], is_cut, projects.is_cut)
 
     async def _read_namespace(self, client: AsyncClient, path: str, projects: Projects, timeout: float | None) -> Namespace:
         is_readable = f"{path}/celery/".startswith(projects.readable)

@@ -7,17 +7,21 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 
 from coord_celery.cluster.paths import WORKFLOW_TASK
+from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.watching.monitoring.apps import App
 from coord_celery.watching.monitoring.history import History, SeenWorker, TaskRecord
 from coord_celery.watching.monitoring.limits import LimitState
 from coord_celery.watching.monitoring.periodic import EntryState, entry_states
+from coord_celery.watching.monitoring.problem import LATE_S
 from coord_celery.watching.monitoring.schedules import Schedule
 from coord_celery.watching.monitoring.snapshot import Gate, Snapshot
-from coord_celery.watching.monitoring.states import RECENT_S, Liveness, tasks_of
+from coord_celery.watching.monitoring.states import RECENT_S, VANISHED, Liveness, tasks_of
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
 from coord_celery.watching.monitoring.workflows import as_whole_workflow, is_open
+from coord_celery.worker.membership import BUSY
 from coord_core import GroupStatus
+from coord_core.text import plural
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,8 @@ class Namespace:
     tasks: list[TaskInfo] = field(default_factory=list)
     #: The number of waiting tasks that are missing from `tasks` because their ids are unknown, by the path of the lock or limit.
     unnamed: Mapping[str, int] = field(default_factory=dict)
+    #: The same tasks by their names; "" if that is not known.
+    unlisted_by_name: Counter[str] = field(default_factory=Counter)
     #: Workers that have recorded events recently, and whose session has ended.
     former_workers: Sequence[SeenWorker] = ()
     apps: Sequence[App] = ()
@@ -96,20 +102,70 @@ class Namespace:
 
         parked = self.snapshot.parked_by_id(records)
         self.tasks = list(tasks_of(self.snapshot, records, parked))
-        self.unnamed = self._count_unnamed(parked)
+        self._mark_vanished_calls()
+        unlisted = self._count_unlisted(parked)
+        self.unnamed = {path: names.total() for path, names in unlisted.items()}
+        for names in unlisted.values():
+            self.unlisted_by_name.update(names)
         self.steps = grouped((task for task in self.tasks if task.workflow), attrgetter("workflow"))
         self.former_workers = self._find_former_workers()
 
-    def _count_unnamed(self, parked_ids: Collection[str]) -> dict[str, int]:
-        """Count the waiting tasks of each gate whose ids were not read, and are not known from events or reservations."""
-        waiting_states = (State.WAITING, State.REVOKED)  # a revoked task stays in its queue until it reaches the front
-        identified = Counter(task.path for task in self.tasks if task.state in waiting_states and task.id not in parked_ids)
+    def _mark_vanished_calls(self) -> None:
+        """The cluster keeps the id of a pending call whose only message was purged or lost.  That task is not queued."""
+        for task in self.tasks:
+            reserved = self.snapshot.reserved.get(task.id)
+            if reserved is None or reserved.call is None or reserved.is_kept:
+                continue
+            if task.state is not State.QUEUED or task.is_in_worker:
+                continue
+            if self._has_left_queue(reserved.queued):
+                task.state = State.UNKNOWN
+                task.detail = VANISHED
 
-        unnamed = {}
-        for path, gate in self.snapshot.gates.items():
-            if gate.unnamed > identified[path]:
-                unnamed[path] = gate.unnamed - identified[path]
-        return unnamed
+    def _has_left_queue(self, call: QueuedTask) -> bool:
+        """Whether the call's queue has been empty well after it was due, and no worker can have prefetched it unnoticed."""
+        name = (call.options or {}).get("queue")
+        for app in self.apps:
+            for queue in app.queues:
+                if queue.name != name or app.report is None or queue.report is None:
+                    continue
+                if self.snapshot.has_only_other_workers(call.project):
+                    return False
+                may_be_prefetched = not self.histories and any(worker.activity == BUSY for worker in queue.workers)
+                return not may_be_prefetched and app.report.last_empty(queue.report) > call.due + LATE_S
+        return False
+
+    def _count_unlisted(self, parked_ids: Collection[str]) -> dict[str, Counter[str]]:
+        """Count, by gate and name, the waiting tasks whose ids were not read, and are not known from events or reservations."""
+        unlisted = {path: gate.unlisted.copy() for path, gate in self.snapshot.gates.items() if gate.unlisted}
+        for task in self.tasks:
+            # A revoked task stays in its queue until it reaches the front.
+            if task.state not in (State.WAITING, State.REVOKED) or task.id in parked_ids:
+                continue
+            if names := unlisted.get(task.path):
+                # If its name is not among them, the call has a `shadow`, or the cluster does not know the name.
+                name = next((each for each in (task.name, "") if each in names), next(iter(names)))
+                names[name] -= 1
+                if not names[name]:
+                    del names[name]
+        return {path: names for path, names in unlisted.items() if names}
+
+    @property
+    def partial_states(self) -> set[str]:
+        """The values of `TaskInfo.shown_state` of which the namespace may have more tasks than are counted."""
+        messages = sum(queue.report.messages for app in self.apps for queue in app.queues if queue.report)
+        known = sum(task.shown_state in (State.QUEUED, State.RETRYING) for task in self.tasks if not task.is_in_worker)
+        states = set(self.snapshot.cut_states)
+        if messages > known:
+            states.add(State.QUEUED)
+        if self.snapshot.losses.unread:
+            states.add(State.LOST)
+        return states
+
+    def describe_waiting(self, count: int) -> str:
+        """Return "3 tasks wait", with "at least" if not all were counted."""
+        text = plural(count, "task waits", "tasks wait")
+        return f"at least {text}" if State.WAITING in self.snapshot.cut_states else text
 
     def _find_former_workers(self) -> list[SeenWorker]:
         liveness = Liveness(self.snapshot)

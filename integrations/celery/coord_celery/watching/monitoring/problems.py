@@ -11,7 +11,7 @@ from coord_celery.watching.monitoring.changes import Change, with_changes
 from coord_celery.watching.monitoring.checks import backlogs, calls, deaths, failures, keys, repeats, waits, workers
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.periodic import EntryState, check_schedule
-from coord_celery.watching.monitoring.problem import LATE_S, LEVELS, START_A_WORKER, Kind, Problem, ago, first_names
+from coord_celery.watching.monitoring.problem import LATE_S, LEVELS, START_A_WORKER, Kind, Problem, ago, first_names, sentences
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import PENDING
 from coord_core.text import command_line, plural
@@ -25,6 +25,7 @@ _ORDER = (Kind.UNKNOWN, *Kind)
 _CHECKS = (
     calls.check_unsent_calls,
     calls.check_lost_calls,
+    calls.check_dropped_calls,
     calls.check_stuck_routes,
     repeats.check_repeats,
     failures.check_failures,
@@ -57,8 +58,16 @@ def _worst(problems: Iterable[Problem]) -> list[Problem]:
     worst_first = sorted(problems, key=_rank)
     kept = list[Problem]()
     for same_kind in grouped(worst_first, attrgetter("namespace", "kind")).values():
-        kept += same_kind[:REPORTED_MAX]
+        shown = same_kind[:REPORTED_MAX]
+        if len(same_kind) > REPORTED_MAX:
+            shown[-1] = _with_omitted(shown[-1], len(same_kind) - REPORTED_MAX)
+        kept += shown
     return sorted(kept, key=_rank)
+
+
+def _with_omitted(problem: Problem, count: int) -> Problem:
+    note = f"{plural(count, 'more problem of this kind is', 'more problems of this kind are')} not shown"
+    return replace(problem, to_do=sentences(problem.to_do, note), details=sentences(problem.details, note))
 
 
 def _rank(problem: Problem) -> tuple[int, int]:
@@ -113,7 +122,10 @@ def _check_missing_workers(namespace: Namespace) -> Iterator[Problem]:
         return
 
     statement = plural(total, "task waits", "tasks wait")
-    names = sorted({task.name for task in tasks if task.name})
+    if not namespace.partial_states.isdisjoint(PENDING):
+        statement = f"At least {statement}"
+    unlisted_names = (name for path in namespace.unnamed if not has_worker(path) for name in snapshot.gates[path].unlisted)
+    names = sorted({*(task.name for task in tasks), *unlisted_names} - {""})
     if names:
         statement += f" ({first_names(names)})"
     pronoun = "its" if total == 1 else "their"

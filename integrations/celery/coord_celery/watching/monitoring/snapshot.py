@@ -6,10 +6,13 @@ The parts are read one after the other.  So a task that moves meanwhile can be i
 
 import asyncio
 import math
+import re
 import time
+from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
+from itertools import batched
 from typing import Any, Literal
 from urllib.parse import unquote
 
@@ -17,20 +20,21 @@ import msgspec
 
 from coord_celery.cluster import paths, revoked
 from coord_celery.cluster.paths import TaskResource
-from coord_celery.config.project import Project
+from coord_celery.config.project import Project, task_of_owner
 from coord_celery.pending import unticketed
 from coord_celery.pending.stored import Route
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.watching.monitoring.losses import Losses, read_losses
+from coord_celery.watching.monitoring.parked import ReadBounds, WaitingQueue, read_queues
+from coord_celery.watching.monitoring.task_info import SCHEDULED, State
 from coord_celery.watching.reports import configuration, outcomes
 from coord_celery.watching.reports.outcomes import Runs, Shard, kind_key
 from coord_celery.watching.reports.queues import AppReport, report_path
 from coord_celery.worker.membership import WORKERS_MAX, WorkerInfo
-from coord_core import AsyncClient, AsyncParkingLot, ParkedKeyStatus, ParkingStatus, Versioned, errors
+from coord_core import AsyncClient, ParkingStatus, Versioned, errors
 from coord_core.client.for_plugins import core_of, fetch_pause_left_s
 from coord_core.protocol.base import Owner
-from coord_core.protocol.locks import ListedLock, LockParty
-from coord_core.protocol.parking import PIECES_NAMED_MAX
+from coord_core.protocol.locks import BY_NAME, ListCursor, ListedLock, LockParty
 from coord_core.protocol.pending import (
     CALLS_MAX,
     DeleteCall,
@@ -42,13 +46,19 @@ from coord_core.protocol.pending import (
     PendingPage,
     RevokeCalls,
 )
+from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.protocol.semaphores import SemaphoreParty
 from coord_core.text import show_duration
+from coord_core.types import SessionId
 
-#: Maximum number of locks, of reserved keys, of pending calls, and of queues of waiting tasks that a snapshot reads.
+#: Maximum number of locks, of reserved keys, of pending calls, and of holders of a semaphore that a snapshot reads.
 READ_MAX = 5_000
-#: Maximum number of parked tasks whose ids are read, those of the longest queues first.  Further ones are only counted.
+#: Maximum number of queues of waiting tasks that are counted, and of those among them whose ids are read, the longest first.
+QUEUES_MAX = 20_000
+LISTED_QUEUES_MAX = 5_000
+#: Maximum number of parked tasks whose ids are read: in all, and of a queue whose tasks have one name.  Further ones are counted.
 PARKED_MAX = 50_000
+LISTED_PER_QUEUE_MAX = 1_000
 #: Maximum number of sets of queues whose configuration is read.
 CONFIGURATIONS_MAX = 50
 #: Maximum number of concurrent requests to the cluster.
@@ -64,6 +74,9 @@ _CONFIRM_S = 0.25
 _SENT_S = 86400.0
 
 _LOCK_KINDS = ("lock", "semaphore")
+_OF_A_MESSAGE = re.compile(r"(.*?/celery/apps/[^/]+/called)/")
+#: An app needs at most one page.
+_APP_PAGES_MAX = 100
 
 #: The value that overwrites a task's reservation when an operator clears it; it reserves nothing.  The reservation is not simply
 #: deleted, because some messages run only if a reservation exists for their key (`Condition`), and those would not run.
@@ -83,6 +96,8 @@ class Worker:
     since: float | None = None
     #: The session that the worker shares with its pool processes; None if `info` is.
     session: int | None = None
+    #: Whether the leader has no sign that it lives.  It may have exited during an outage, and `info` may be out of date.
+    is_silent: bool = False
 
 
 @dataclass(slots=True)
@@ -99,16 +114,20 @@ class Gate:
     owner: Owner | None = None
     #: When a lock that nobody holds can be acquired again, such as at the end of a cooldown.
     closed_until: float | None = None
-    #: The number of waiting tasks whose ids were not read.  Such a task is far back in the queue, or it is allowed to run but no
-    #: worker has sent it to the broker.
-    unnamed: int = 0
+    #: Whether its holders were read.
+    is_read: bool = True
+    #: The numbers of waiting tasks whose ids were not read, by their names; "" if that is not known.  Such a task is far back in
+    #: the queue, or it is allowed to run but no worker has sent it to the broker.
+    unlisted: Counter[str] = field(default_factory=Counter)
+    #: The number of queues in which tasks wait for it.  These take turns.
+    queues: int = 0
     #: The number of waiting tasks that may run now, and have not started yet.
     called: int = 0
     #: Whether a task cannot be sent although its turn has come, because its queue in the broker is down.
     has_stalled: bool = False
     #: Whether the tasks' app has a running worker that sends waiting tasks to the broker when the lock is free.
     has_dispatcher: bool = True
-    #: Why its queues wait: `ParkedKeyStatus.reason`.
+    #: Why its queues wait: `ParkedKey.reason`.
     reasons: set[str] = field(default_factory=set)
     #: When its pause ends, if tasks wait for that.
     paused_until: float | None = None
@@ -124,6 +143,7 @@ class Gate:
         """Return a copy with the limit and the holders that the cluster has listed."""
         gate = replace(self, limit=row.limit, taken=row.taken, holder="", owner=None, held_since=None, closed_until=None)
         is_semaphore = row.kind == "semaphore"
+        gate.is_read = True
         gate.is_set = is_semaphore and row.taken == 0
         gate.is_stopped = is_semaphore and row.limit == 0
 
@@ -176,6 +196,12 @@ class Holding:
     owner: Owner
     session: int
 
+    @property
+    def name(self) -> str:
+        """The name of the task; "" if it is not known."""
+        resource = paths.resource_at(self.path)
+        return resource.task if resource else task_of_owner(self.owner)
+
 
 @dataclass(frozen=True, slots=True)
 class Parked:
@@ -185,6 +211,10 @@ class Parked:
     since: float
     #: The position in the queue; 0 if the task is next.
     position: int
+    #: The name of the task; "" if it is not known.
+    name: str
+    #: The key of the queue, without its digest: the path of the task's first need.
+    first_need: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,17 +262,21 @@ class Snapshot:
     #: The projects of the workers that send pending calls, and since when each stuck route has a call that is due.
     senders: list[Project] = field(default_factory=list)
     stuck_routes: dict[Route, float] = field(default_factory=dict)
-    #: By the name of a task: a path that more of its calls wait for than were read.  `states.py` fills it in from the events.
+    #: By the name of a task: a path that more of its calls wait for than were read.  `states.py` adds to it from the events.
     long_queues: dict[str, str] = field(default_factory=dict)
+    #: The same by the path of their first need, which is the lock of a singleton task's key.
+    unlisted_at: dict[str, str] = field(default_factory=dict)
     #: The state of the queues of waiting tasks, and of tasks that were refused or set aside (`waiting/refused.py`).
     lots: list[ParkingStatus] = field(default_factory=list)
     #: The records of revoked tasks, by `revoked.record_path`.
     revocations: dict[str, Versioned] = field(default_factory=dict)
     losses: Losses = field(default_factory=Losses)
-    #: Whether to ignore `READ_MAX` and `PARKED_MAX`, for a command that lists all tasks once.
+    #: Whether to read without bounds, for a command that lists all tasks once.
     reads_all: bool = False
-    #: Whether a listing was truncated at `READ_MAX`.
-    is_cut: bool = False
+    #: The values of `TaskInfo.shown_state` of which tasks may be missing, because a listing was truncated.
+    cut_states: set[str] = field(default_factory=set)
+    #: Whether that is so for parked tasks.
+    has_more_queues: bool = False
     #: The last report of each app, by its name.
     reports: dict[str, AppReport] = field(default_factory=dict)
     #: The rows of all shards of outcomes, and the `since` of each shard by its path.
@@ -251,8 +285,12 @@ class Snapshot:
     changed_options: list[configuration.ChangedOption] = field(default_factory=list)
 
     @property
-    def read_max(self) -> int:
-        return _NO_LIMIT if self.reads_all else READ_MAX
+    def is_cut(self) -> bool:
+        return bool(self.cut_states)
+
+    def bound(self, most: int) -> int:
+        """Return how many to read of something that has the bound `most`."""
+        return _NO_LIMIT if self.reads_all else most
 
     @property
     def recorded_since(self) -> float:
@@ -299,7 +337,7 @@ async def take_snapshot(client: AsyncClient, namespace: str, *, is_readable: boo
     await _read_reservations(client, snapshot)
     if is_readable:
         await _read_pending_calls(client, snapshot)
-    app_resources = await listed(client, f"{namespace}{paths.APPS}/", ("parking", "group", "value"), snapshot)
+    app_resources = await _list_app_resources(client, namespace, ("parking", "group", "value"))
     for path in _paths_of_kind(app_resources, "parking"):
         await _read_waiting_tasks(client, path, snapshot)
     await _read_locks_and_limits(client, snapshot)
@@ -320,12 +358,31 @@ async def take_snapshot(client: AsyncClient, namespace: str, *, is_readable: boo
     return snapshot
 
 
-async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str], snapshot: Snapshot | None = None) -> dict[str, ListedLock]:
-    """Return up to `READ_MAX` resources by their paths, and mark the snapshot as truncated if there are more."""
-    listing = await client.list_locks(prefix, limit=READ_MAX if snapshot is None else snapshot.read_max, kinds=kinds)
-    if snapshot is not None and listing.next is not None:
-        snapshot.is_cut = True
-    return {row.path.removeprefix(client.namespace): row for row in listing.rows}
+async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str]) -> dict[str, ListedLock]:
+    """Return up to `READ_MAX` resources by their paths."""
+    rows, _ = await _list(client, prefix, kinds, READ_MAX)
+    return rows
+
+
+async def _list(client: AsyncClient, prefix: str, kinds: Sequence[str], most: int) -> tuple[dict[str, ListedLock], bool]:
+    """Return resources by their paths, and whether there are more."""
+    listing = await client.list_locks(prefix, limit=most, kinds=kinds)
+    return {row.path.removeprefix(client.namespace): row for row in listing.rows}, listing.next is not None
+
+
+async def _list_app_resources(client: AsyncClient, namespace: str, kinds: Sequence[str]) -> dict[str, ListedLock]:
+    """Return the resources of whole apps.  It skips those of single messages, of which there can be any number."""
+    rows = dict[str, ListedLock]()
+    cursor = None
+    for _ in range(_APP_PAGES_MAX):
+        listing = await client.list_locks(f"{namespace}{paths.APPS}/", limit=_CONCURRENT_MAX, after=cursor, kinds=kinds)
+        rows |= {row.path.removeprefix(client.namespace): row for row in listing.rows}
+        cursor = listing.next
+        if cursor is None:
+            break
+        if found := _OF_A_MESSAGE.match(cursor.after):
+            cursor = ListCursor(BY_NAME, f"{found[1]}0")  # "0" sorts right after "/"
+    return rows
 
 
 async def values_at(client: AsyncClient, value_paths: Sequence[str]) -> dict[str, Versioned]:
@@ -444,7 +501,10 @@ def _parse_pending_calls(key: PendingKey) -> Iterator[Reserved]:
 
 async def _read_reservations(client: AsyncClient, snapshot: Snapshot) -> None:
     # `READ_MAX` bounds the values that are read, and not the reservations among them, because a cleared one stays for hours.
-    rows = await listed(client, snapshot.namespace + paths.reservations_prefix(None), ("value",), snapshot)
+    prefix = snapshot.namespace + paths.reservations_prefix(None)
+    rows, has_more = await _list(client, prefix, ("value",), snapshot.bound(READ_MAX))
+    if has_more:
+        snapshot.cut_states |= {State.QUEUED, SCHEDULED, State.RETRYING}
     values = await values_at(client, list(rows))
     snapshot.reserved = {reserved.queued.task_id: reserved for reserved in _parse_reservations(values)}
 
@@ -454,8 +514,8 @@ async def _read_pending_calls(client: AsyncClient, snapshot: Snapshot) -> None:
     async with aclosing(_pending_keys(client, snapshot.namespace + paths.reservations_prefix(None))) as keys:
         async for key in keys:
             count += 1
-            if count > snapshot.read_max:
-                snapshot.is_cut = True
+            if count > snapshot.bound(READ_MAX):
+                snapshot.cut_states |= {State.QUEUED, SCHEDULED, State.WAITING}
                 return
             for reserved in _parse_pending_calls(key):
                 _add_pending_call(snapshot, reserved)
@@ -467,6 +527,7 @@ def _add_pending_call(snapshot: Snapshot, reserved: Reserved) -> None:
     if reserved.state == "locked":
         gate = snapshot.gates.setdefault(reserved.lock_path, Gate(reserved.lock_path))
         gate.reasons.add("full")
+        gate.queues += 1
         gate.waits_since = min(gate.waits_since or math.inf, reserved.queued.due)
 
 
@@ -495,85 +556,69 @@ async def _late_routes(client: AsyncClient, namespace: str) -> dict[tuple[str, i
 
 
 async def _read_waiting_tasks(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
-    lot = client.parking(path)
-    status = await lot.info(PIECES_NAMED_MAX)
+    status = await client.parking(path).info(1)
     if status is None:
         return
     snapshot.lots.append(status)
-    if not path.endswith("/waiting"):
+    if not path.endswith("/waiting") or not status.keys_total:
         return
 
-    queues = await _list_queues(lot, status, snapshot.read_max)
-    if status.keys_total > snapshot.read_max:
-        snapshot.is_cut = True
+    # A worker that takes over has the dispatcher's lock a moment before it consumes.
+    has_dispatcher = status.consumer is not None or await client.lock(path.removesuffix("/waiting") + "/porter").locked()
 
-    # Decide how many ids to read from each queue.  The longest queues get their share of `PARKED_MAX` first.
-    quotas = []
-    remaining = PARKED_MAX
-    for queue in sorted(queues, key=lambda queue: -queue.waiting):
-        quota = queue.waiting if snapshot.reads_all else min(queue.waiting, PIECES_NAMED_MAX, remaining)
-        quotas.append((queue, quota))
-        remaining -= quota
+    bounds = ReadBounds(*map(snapshot.bound, (QUEUES_MAX, LISTED_QUEUES_MAX, PARKED_MAX, LISTED_PER_QUEUE_MAX)))
+    queues, has_more = await read_queues(client, path, bounds)
+    if has_more:
+        snapshot.has_more_queues = True
+        snapshot.cut_states |= {State.WAITING, State.QUEUED}
 
-    has_dispatcher = status.consumer is not None
-    if queues and not has_dispatcher:
-        # A worker that takes over has the dispatcher's lock a moment before it consumes.
-        has_dispatcher = await client.lock(path.removesuffix("/waiting") + "/porter").locked()
-
-    for start in range(0, len(quotas), _CONCURRENT_MAX):
-        batch = quotas[start : start + _CONCURRENT_MAX]
-        reads = [_read_queue(client, lot, queue, snapshot, quota=quota, has_dispatcher=has_dispatcher) for queue, quota in batch]
-        await asyncio.gather(*reads)
+    for queue in queues:
+        gate_path = queue.state.gate.removeprefix(client.namespace)
+        gate = snapshot.gates.setdefault(gate_path, Gate(gate_path))
+        if queue.state.reason == "paused" and gate.paused_until is None:
+            gate.paused_until = time.time() + await fetch_pause_left_s(client, gate_path)
+        _add_queue(snapshot, gate, queue, has_dispatcher=has_dispatcher)
 
 
-async def _list_queues(lot: AsyncParkingLot, first_page: ParkingStatus, read_max: int) -> list[ParkedKeyStatus]:
-    """Return the queues of a parking lot.  No further page is requested once there are `read_max`."""
-    queues = list(first_page.keys)
-    while 0 < len(queues) < min(first_page.keys_total, read_max):
-        page = await lot.info(PIECES_NAMED_MAX, queues[-1].key)
-        if page is None or not page.keys:
-            break
-        queues += page.keys
-    return queues
+def _add_queue(snapshot: Snapshot, gate: Gate, queue: WaitingQueue, *, has_dispatcher: bool) -> None:
+    """Add a queue of waiting tasks to the gate that it waits for."""
+    state, name = queue.state, queue.name
+    first_need = snapshot.namespace + queue.first_need
+    gate.called += state.called
+    gate.reasons.add(state.reason)
+    if state.waiting:
+        gate.queues += 1
+        gate.waits_since = min(gate.waits_since or math.inf, queue.counted_at - state.oldest_ms / 1000)
 
-
-async def _read_queue(
-    client: AsyncClient, lot: AsyncParkingLot, queue: ParkedKeyStatus, snapshot: Snapshot, *, quota: int, has_dispatcher: bool
-) -> None:
-    """Add a queue of waiting tasks to the gate that it waits for, and read the ids of its first `quota` tasks."""
-    path = queue.lock.removeprefix(client.namespace)
-    gate = snapshot.gates.setdefault(path, Gate(path))
-    gate.unnamed += queue.waiting - quota
-    gate.called += queue.called
+    unlisted = queue.unlisted
     if not has_dispatcher:
         gate.has_dispatcher = False
-        gate.unnamed += queue.called
-    elif queue.stalled:
+        unlisted += state.called
+    elif state.stalled:
         gate.has_stalled = True
-        gate.unnamed += queue.stalled
-    if queue.waiting:
-        gate.waits_since = min(gate.waits_since or math.inf, time.time() - queue.oldest)
+        unlisted += state.stalled
+    if unlisted:
+        gate.unlisted[name] += unlisted
+        snapshot.unlisted_at[first_need] = gate.path
+        if name:
+            snapshot.long_queues[name] = gate.path
 
-    if queue.reason not in gate.reasons:
-        gate.reasons.add(queue.reason)
-        if queue.reason == "paused":
-            gate.paused_until = time.time() + await fetch_pause_left_s(client, path)
-
-    if not quota:
-        return
-    waiting = await lot.waiting(queue.key, quota)
-    if waiting.more:  # a leader of 0.9.0 lists only one page
-        gate.unnamed += quota - len(waiting)
-    entries = [entry for entry in waiting if not paths.is_spare(entry.id)]
-    for position, entry in enumerate(entries):
-        snapshot.parked.append(Parked(entry.id, path, since=time.time() - entry.since, position=position))
+    pieces = [piece for piece in queue.pieces if not paths.is_spare(piece.id)]
+    for position, piece in enumerate(pieces):
+        since = queue.listed_at - piece.since_ms / 1000
+        snapshot.parked.append(Parked(piece.id, gate.path, since, position, piece.title or name, first_need))
 
 
 async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> None:
     """Read the locks of tasks, and the shared limits that tasks wait for."""
     rows: dict[str, ListedLock] = {}
     for root in (paths.ROOT, paths.LIMITED_ROOT, paths.APPS):
-        rows |= await listed(client, f"{snapshot.namespace}{root}/", _LOCK_KINDS, snapshot)
+        found, has_more = await _list(client, f"{snapshot.namespace}{root}/", _LOCK_KINDS, snapshot.bound(READ_MAX))
+        rows |= found
+        if has_more:
+            snapshot.cut_states.add(State.RUNNING)
+    if State.RUNNING in snapshot.cut_states:
+        rows |= await _list_app_resources(client, snapshot.namespace, _LOCK_KINDS)
 
     for path, row in rows.items():
         if path.endswith("/porter") and paths.is_internal(path):
@@ -582,41 +627,54 @@ async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> Non
         if row.holder is not None and "/outbox-" in path and paths.is_internal(path):
             snapshot.senders.append(Project.of_owner(row.holder.owner))
             continue
-        for holder in await _read_holders(client, path, row):
+        for holder in await _read_holders(client, path, row, snapshot):
             if task_id := holder.owner.label:
                 since = time.time() - holder.since_ms / 1000
                 snapshot.holdings.setdefault(task_id, Holding(path, since, holder.owner, holder.session))
 
-    rows |= await _list_shared_limits(client, snapshot.gates)
+    rows |= await _list_other_gates(client, snapshot, listed_paths=rows.keys())
     for path, row in rows.items():
         if not paths.is_internal(path):
             gate = snapshot.gates.get(path) or Gate(path)
             snapshot.gates[path] = gate.with_holders(row)
 
 
-async def _list_shared_limits(client: AsyncClient, gate_paths: Collection[str]) -> dict[str, ListedLock]:
-    """List the locks and semaphores of the gates that do not belong to one kind of task."""
-    shared_paths = [path for path in gate_paths if paths.resource_at(path) is None]
-    requests = [client.list_locks(path, limit=1, kinds=_LOCK_KINDS) for path in shared_paths[:_CONCURRENT_MAX]]
+async def _list_other_gates(client: AsyncClient, snapshot: Snapshot, *, listed_paths: Collection[str]) -> dict[str, ListedLock]:
+    """List the locks and semaphores that tasks wait for, and that the listings of tasks' locks cannot have had."""
+    has_all_own = State.RUNNING not in snapshot.cut_states
+    gates = []
+    for path, gate in snapshot.gates.items():
+        is_known = path in listed_paths or (has_all_own and paths.resource_at(path) is not None)
+        if not is_known:
+            gates.append(gate)
+    gates.sort(key=lambda gate: gate.waits_since or math.inf)
+    for gate in gates[_CONCURRENT_MAX:]:
+        gate.is_read = False
 
     rows = {}
+    requests = [client.list_locks(gate.path, limit=1, kinds=_LOCK_KINDS) for gate in gates[:_CONCURRENT_MAX]]
     for listing in await asyncio.gather(*requests):
         for row in listing.rows:
             path = row.path.removeprefix(client.namespace)
-            if path in gate_paths:  # a listing matches by prefix
+            if path in snapshot.gates:  # a listing matches by prefix
                 rows[path] = row
     return rows
 
 
-async def _read_holders(client: AsyncClient, path: str, row: ListedLock) -> Sequence[LockParty | SemaphoreParty]:
+async def _read_holders(
+    client: AsyncClient, path: str, row: ListedLock, snapshot: Snapshot
+) -> Sequence[LockParty | SemaphoreParty]:
     if row.holder is None:
         return ()
     if row.taken == 1:
         return [row.holder]
     try:
-        return (await client.semaphore(path, 1).state(1_000, 0)).holders
+        holders = await client.semaphore(path, 1).holders(None if snapshot.reads_all else READ_MAX)
     except errors.WrongType:  # the path has just been reused for another kind of resource
         return ()
+    if holders.more:
+        snapshot.cut_states.add(State.RUNNING)
+    return holders
 
 
 async def _read_dispatchers(client: AsyncClient, path: str, snapshot: Snapshot) -> None:
@@ -639,14 +697,24 @@ async def _read_workers(client: AsyncClient, groups: Sequence[str], snapshot: Sn
         if len(members) >= WORKERS_MAX:
             snapshot.has_more_workers = True
 
+        silent_sessions = await _silent_sessions(client, [member.session for member in members])
         for member in members:
             info = WorkerInfo.decode(member.metadata)
             if info is None:
                 continue
             since = time.time() - member.since_ms / 1000
-            registered[info.id] = Worker(app, member.owner, info, since, member.session)
+            is_silent = member.session in silent_sessions
+            registered[info.id] = Worker(app, member.owner, info, since, member.session, is_silent)
             unregistered.pop((app, member.owner.host, member.owner.pid), None)
     snapshot.workers = [*registered.values(), *unregistered.values()]
+
+
+async def _silent_sessions(client: AsyncClient, sessions: Sequence[SessionId]) -> set[SessionId]:
+    silent = set()
+    for batch in batched(sessions, _CONCURRENT_MAX, strict=False):
+        states: list[SessionState] = await asyncio.gather(*(core_of(client).driver().ask(SessionInfo(each)) for each in batch))
+        silent |= {session for session, state in zip(batch, states, strict=True) if state.silent}
+    return silent
 
 
 async def _read_reports(client: AsyncClient, value_paths: Sequence[str], snapshot: Snapshot) -> None:
@@ -676,7 +744,7 @@ async def _read_configurations(client: AsyncClient, value_paths: Sequence[str], 
 
 
 async def _read_revocations(client: AsyncClient, snapshot: Snapshot) -> None:
-    rows = await listed(client, f"{snapshot.namespace}{revoked.ROOT}/", ("value",), snapshot)
+    rows = await listed(client, f"{snapshot.namespace}{revoked.ROOT}/", ("value",))
     values = await values_at(client, list(rows))
     snapshot.revocations = {path.removeprefix(snapshot.namespace): value for path, value in values.items()}
 

@@ -36,6 +36,10 @@ ADMISSION_S = 5.0
 RECENT_S = 24 * 3600.0
 #: The detail of a task with `acks_late` that has not started again yet.
 REDELIVERED = "its worker died while it ran, and the broker delivers it again"
+#: The detail of a task whose message was purged or lost.
+VANISHED = "its message has left the queue, and no worker has started it"
+#: The detail of a task that a worker has received and dropped.
+DROPPED = "its worker lost the broker before its start. The broker delivers it again, unless it has lost its messages"
 
 #: Matches the exception in a stored event of a release before 0.4 whose worker has sent the task back to the broker.
 _REQUEUED_EXCEPTION = re.compile(r"(?:SingletonConflict|CoordUnavailable)\(.*, '([^']*)'\)", re.DOTALL)
@@ -46,25 +50,29 @@ class Liveness:
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
-        self._ids = {worker.info.id for worker in snapshot.workers if worker.info is not None}
+        self._infos = {worker.info.id: worker.info for worker in snapshot.workers if worker.info is not None}
         #: The pids of workers that are not in the membership group, for example because the cluster has refused to add them.
         self._other_pids = {worker.owner.pid for worker in snapshot.workers if worker.info is None}
 
     def is_alive(self, worker: SeenWorker) -> bool:
-        if worker.id in self._ids or worker.pid in self._other_pids:
+        if worker.id in self._infos or worker.pid in self._other_pids:
             return True
         if worker.status == "worker-offline":
             return False
         may_be_joining = worker.last > self._snapshot.taken_at - JOINING_S
         return may_be_joining or self._snapshot.has_more_workers
 
+    def disconnected_at(self, worker: SeenWorker) -> float:
+        """Return when a worker that is alive last lost its broker; 0 if it has not."""
+        info = self._infos.get(worker.id)
+        return 0 if info is None else info.disconnected_at
+
 
 def tasks_of(snapshot: Snapshot, records: Mapping[str, TaskRecord], parked: Mapping[str, Parked]) -> Iterator[TaskInfo]:
     """Yield each task of which the cluster or the events know.  The caller must not change them."""
-    snapshot.long_queues = {}
     for task_id in sorted(parked.keys() & records.keys()):
         path = parked[task_id].path
-        if snapshot.gates[path].unnamed:
+        if snapshot.gates[path].unlisted:
             snapshot.long_queues[records[task_id].name] = path
 
     in_cluster = snapshot.holdings.keys() | parked.keys() | snapshot.reserved.keys() | snapshot.losses.records.keys()
@@ -102,9 +110,12 @@ def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord,
     holding = snapshot.holdings.get(task.id)
     reserved = snapshot.reserved.get(task.id)
     loss = snapshot.losses.records.get(task.id)
-    for source in (holding, parked, reserved):
-        if source is not None:
-            _fill_name_and_key(task, source.path)
+    if holding is not None:
+        _fill_name_and_key(task, holding.path, holding.name)
+    if parked is not None:
+        _fill_name_and_key(task, parked.first_need, parked.name)
+    if reserved is not None:
+        _fill_name_and_key(task, reserved.path, reserved.resource.task)
 
     # The cluster overrides the events, unless they are newer.
     if holding is not None and _is_still_held(holding, latest):
@@ -130,11 +141,11 @@ def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord,
     return task
 
 
-def _fill_name_and_key(task: TaskInfo, path: str) -> None:
-    """Take a missing name or key from the path of the task's lock or reservation."""
+def _fill_name_and_key(task: TaskInfo, path: str, name: str) -> None:
+    """Fill in a missing name, and take a missing key from the path of the task's lock or reservation."""
+    task.name = task.name or name
     resource = resource_at(path)
     if resource is not None:
-        task.name = task.name or resource.task
         task.key = task.key or resource.key
 
 
@@ -196,31 +207,37 @@ def _set_from_loss(task: TaskInfo, loss: Loss) -> None:
 
 def _set_from_parking(task: TaskInfo, parked: Parked, snapshot: Snapshot) -> None:
     gate = snapshot.gates[parked.path]
-    detail = f"{parked.position:,} ahead of it" if parked.position else "it is next"
-    if obstacle := gate.obstacle:
-        detail = f"{obstacle}; {detail}"
-
+    detail = "; ".join(filter(None, (gate.obstacle, _describe_position(parked.position, gate))))
     _set_state(task, State.WAITING, parked.since, detail, path=parked.path)
     task.is_in_worker = False
     if gate.holder != task.id:
         task.other = gate.holder
 
 
+def _describe_position(position: int, gate: Gate) -> str:
+    """Only the position in the task's own queue is known."""
+    if gate.queues > 1:
+        return f"at least {position:,} ahead of it" if position else ""
+    return f"{position:,} ahead of it" if position else "it is next"
+
+
 def _set_from_reservation(task: TaskInfo, reserved: Reserved, snapshot: Snapshot) -> None:
     since = reserved.queued.since or snapshot.taken_at
     gate = snapshot.gates.get(reserved.lock_path)
     if gate is not None and reserved.state == "locked":
-        _set_state(task, State.WAITING, reserved.queued.due, gate.obstacle or "it is next", path=gate.path)
+        _set_state(task, State.WAITING, reserved.queued.due, gate.obstacle or _describe_position(0, gate), path=gate.path)
         task.other = gate.holder
     elif reserved.state == "delayed":
         _set_state(task, State.QUEUED, since, "the cluster keeps it until it is due")
     elif reserved.state == "due":
         _set_state(task, State.QUEUED, since, "no worker has sent it to the broker yet")
-    elif gate is not None and gate.unnamed:  # presumably one of the waiting tasks whose ids were not read
-        _set_state(task, State.WAITING, since, path=gate.path)
+    elif awaited := snapshot.unlisted_at.get(reserved.lock_path):  # presumably one of the waiting tasks whose ids were not read
+        _set_state(task, State.WAITING, since, _describe_wait(snapshot.gates[awaited]), path=awaited)
+    elif snapshot.has_more_queues:
+        _set_state(task, State.UNKNOWN, since, "it is queued or waits: more tasks wait than were read")
     else:
         state = State.RETRYING if reserved.queued.is_retry else State.QUEUED
-        _set_state(task, state, since, "no worker has it yet")
+        _set_state(task, state, since, "it was sent to the broker")
     task.is_in_worker = False
 
 
@@ -310,6 +327,9 @@ def _set_from_events(task: TaskInfo, record: TaskRecord, latest: Delivery, snaps
         _set_pending_state(task, latest, snapshot)
     elif latest.last <= latest.worker.gap:
         _set_state(task, State.UNKNOWN, latest.last, "its worker has dropped events since")
+    elif not latest.started and latest.first < liveness.disconnected_at(latest.worker):
+        _set_state(task, State.QUEUED, liveness.disconnected_at(latest.worker), DROPPED)
+        task.due = latest.due
     elif liveness.is_alive(latest.worker):
         _set_in_worker_state(task, record, latest, snapshot)
     else:
@@ -415,7 +435,7 @@ def _set_parked_state(task: TaskInfo, delivery: Delivery, snapshot: Snapshot) ->
     path = _awaited_path(task, delivery, snapshot)
     gate = snapshot.gates.get(path)
     is_parked_after_snapshot = delivery.last > snapshot.taken_at
-    may_be_unread = snapshot.is_cut if gate is None else gate.unnamed > 0
+    may_be_unread = snapshot.has_more_queues or (gate is not None and bool(gate.unlisted))
 
     if is_parked_after_snapshot or may_be_unread:
         _set_state(task, State.WAITING, delivery.last, _describe_wait(gate), path=path)
@@ -429,7 +449,7 @@ def _awaited_path(task: TaskInfo, delivery: Delivery, snapshot: Snapshot) -> str
     """Return the path of the lock or limit that a parked task waits for now."""
     path = snapshot.namespace + delivery.details.waits_for
     gate = snapshot.gates.get(path)
-    if gate is not None and (gate.unnamed or gate.called):
+    if gate is not None and (gate.unlisted or gate.called):
         return path
     # The task is not at the gate where it was parked.  Its queue may wait for another limit now.
     return snapshot.long_queues.get(task.name, path)
@@ -463,7 +483,7 @@ def _set_in_worker_state(task: TaskInfo, record: TaskRecord, latest: Delivery, s
     task.is_in_worker = True
     if latest.started:
         may_lack_lock = latest.locks and latest.started > snapshot.taken_at - ADMISSION_S
-        if may_lack_lock and not snapshot.is_cut:
+        if may_lack_lock and State.RUNNING not in snapshot.cut_states:
             _set_state(task, State.QUEUED, latest.first, "its worker asks for its lock")
         else:
             _set_state(task, State.RUNNING, latest.started)

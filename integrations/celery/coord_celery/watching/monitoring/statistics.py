@@ -35,9 +35,13 @@ class Summary:
     waiting: Spread | None
 
     @classmethod
-    def of(cls, tasks: Sequence[TaskInfo]) -> Summary:
+    def of(cls, tasks: Sequence[TaskInfo], *, unlisted: int = 0) -> Summary:
+        """`unlisted`: how many more tasks wait."""
+        states = Counter(task.shown_state for task in tasks)
+        if unlisted:
+            states[State.WAITING] += unlisted
         return cls(
-            states=Counter(task.shown_state for task in tasks),
+            states=states,
             duration=Spread.of(task.runtime for task in tasks),
             waiting=Spread.of(task.waited for task in tasks),
         )

@@ -28,6 +28,7 @@ class Activity:
         self.task_consumer: Any = None
         #: Set for each message, and cleared by `sample`.
         self.has_received = False
+        self._disconnected_at = 0.0
         self._state = DISCONNECTED
         self._since = time.time()
         #: The time and the name of the last start of a task, and of the last one after which there was none for `FROZEN_S`.
@@ -40,6 +41,11 @@ class Activity:
         if now > last_started_at + FROZEN_S:
             self._before_pause = self._last_start
         self._last_start = now, name
+
+    def disconnected(self) -> None:
+        if self.task_consumer is not None:
+            self._disconnected_at = round(time.time(), 3)
+        self.task_consumer = None
 
     def woke(self, late_s: float) -> None:
         """Record a freeze if the reporter has overslept by `FROZEN_S` or more."""
@@ -82,6 +88,7 @@ class Activity:
             "activity_since": 0,
             "long_task": _long_task(running, now, is_busy=state == BUSY),
             "freeze": self._freeze,
+            "disconnected_at": self._disconnected_at,
         }
         has_lasted = state != WORKING and self._since < now - LASTING_S
         if has_lasted or state == DISCONNECTED:
@@ -118,4 +125,4 @@ class ActivityStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def stop(self, consumer: Any) -> None:
         if hasattr(consumer.controller, "coord"):  # not if the start has failed
-            consumer.controller.coord.activity.task_consumer = None
+            consumer.controller.coord.activity.disconnected()

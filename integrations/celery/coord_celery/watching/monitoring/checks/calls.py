@@ -8,6 +8,7 @@ A call that has reserved a key needs no event if it names its queue, because its
 pending call is recorded, because it may never be sent.  The cluster has its route.
 """
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,12 +24,13 @@ from coord_celery.watching.monitoring.arrivals import Sent
 from coord_celery.watching.monitoring.history import History
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, quoted
+from coord_celery.watching.monitoring.states import DROPPED, VANISHED
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import State, TaskInfo
 from coord_celery.watching.reports.outcomes import kind_key
 from coord_celery.watching.reports.queues import MEASURE_S, ServerReport
 from coord_celery.worker.membership import IDLE, MORE_QUEUES
-from coord_core.text import command_line
+from coord_core.text import command_line, plural
 
 #: Maximum number of queues whose unreceived calls are checked, the newest first.
 CHECKED_QUEUES_MAX = 20
@@ -84,6 +86,53 @@ def check_lost_calls(namespace: Namespace) -> Iterator[Problem]:
                 yield from _check_route(namespace, topic, batches, call_counts)
 
     yield from _check_misrouted_calls(namespace, misrouted_counts)
+
+
+def check_dropped_calls(namespace: Namespace) -> Iterator[Problem]:
+    """Warn about calls that a worker dropped when it lost its broker, and that the broker has not delivered again.
+
+    The warning starts when all queues have been empty `LATE_S` after the calls were due, and ends after `REPORTED_S`.
+    """
+    late_before = min(time.time(), oldest_backlog_start(namespace)) - LATE_S
+    dropped = []
+    for task in namespace.tasks:
+        if task.detail not in (DROPPED, VANISHED) or not task.worker:
+            continue
+        reserved = namespace.snapshot.reserved.get(task.id)
+        if task.has_key or (reserved is not None and reserved.is_kept):
+            continue  # `check_blocked_keys` reports it, or the cluster sends it again
+        if time.time() - REPORTED_S < max(task.since, task.due) < late_before:
+            dropped.append(task)
+    if not dropped or any(app.is_broker_up is False for app in namespace.apps):
+        return
+
+    oldest = min(dropped, key=attrgetter("since"))
+    names = first_names(sorted({task.name for task in dropped}))
+    cause = describe_restart(namespace, after=oldest.since) or f"{oldest.worker} lost the broker {ago(oldest.since)} ago"
+    statement = f"{plural(len(dropped), 'prefetched call')} of {names} did not come back from the broker: {cause}"
+    to_do = (
+        "If the broker has lost its data, repeat the calls; Redis keeps it with `appendonly`. If not, they run later: Redis "
+        "delivers plain tasks again after its `visibility_timeout`, unless `coord_redeliver_after` is set"
+    )
+    yield Problem("warning", Kind.LOST_CALLS, statement, to_do, namespace.path, about="kind", subject=oldest.name)
+
+
+def describe_restart(namespace: Namespace, *, after: float) -> str:
+    """Return a sentence about a restart of Redis since then; "" if there was none."""
+    restarted_at = max((app.report.server.restarted_at for app in namespace.apps if app.report), default=0)
+    if restarted_at <= after:
+        return ""
+    return f"Redis has restarted {ago(restarted_at)} ago"
+
+
+def oldest_backlog_start(namespace: Namespace) -> float:
+    """Return when the queue with the oldest backlog was last empty; infinity if no queue has messages."""
+    empty_at = math.inf
+    for app in namespace.apps:
+        for queue in app.queues:
+            if queue.report is not None and queue.report.messages:
+                empty_at = min(empty_at, queue.report.empty_at)
+    return empty_at
 
 
 def check_stuck_routes(namespace: Namespace) -> Iterator[Problem]:
@@ -214,7 +263,8 @@ def _sent_pending_call(task: TaskInfo, namespace: Namespace) -> Sent | None:
     reserved = namespace.snapshot.reserved.get(task.id)
     if reserved is None or reserved.call is None or reserved.is_kept:
         return None
-    if task.state is not State.QUEUED or task.worker:
+    is_unreceived = task.state is State.QUEUED or task.detail == VANISHED
+    if not is_unreceived or task.worker:
         return None
     call = _reserved_call(task, reserved.queued)
     if call is None or _is_misrouted(call, namespace):

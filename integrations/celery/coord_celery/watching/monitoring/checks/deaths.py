@@ -3,12 +3,14 @@
 Rule: one death is one problem.  A worker that has lost tasks is reported only through them, so its report ends with theirs.
 """
 
+import math
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
 from coord_celery.cluster.paths import APPS, WORKFLOW_TASK
+from coord_celery.watching.monitoring.checks.calls import oldest_backlog_start
 from coord_celery.watching.monitoring.history import SeenWorker
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import REPORTED_S, Kind, Problem, Repair, ago, first_names, sentences
@@ -157,6 +159,8 @@ def _gone_workers(namespace: Namespace) -> Iterator[SeenWorker]:
 def _gone_worker(worker: SeenWorker, returning: Sequence[TaskInfo], namespace: Namespace) -> Problem:
     statement = f"The worker {worker.name} is gone without a shutdown"
     to_do = f"Its last event was {ago(worker.last)} ago. Look at its log, and start it again"
+    if oldest_backlog_start(namespace) < math.inf:
+        to_do += ". If it has shut down while coord was down, its last events wait in the broker for another worker"
     if returning:
         to_do = sentences(to_do, _describe_redelivery(returning))
     return Problem("warning", Kind.WORKER_GONE, statement, to_do, namespace.path, about="workers")

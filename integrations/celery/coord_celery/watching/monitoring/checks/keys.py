@@ -1,6 +1,5 @@
 """Keys of singleton tasks that keep other calls from running."""
 
-import math
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -8,10 +7,10 @@ from itertools import chain
 from operator import attrgetter
 
 from coord_celery.config.project import Project
-from coord_celery.watching.monitoring.checks.calls import clear_command, misrouted_call_of
+from coord_celery.watching.monitoring.checks.calls import clear_command, describe_restart, misrouted_call_of, oldest_backlog_start
 from coord_celery.watching.monitoring.checks.waits import gate_text
 from coord_celery.watching.monitoring.namespace import Namespace
-from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, Repair, ago
+from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, Repair, ago, sentences
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import State, TaskInfo
 from coord_celery.watching.reports.queues import MEASURE_S
@@ -30,7 +29,7 @@ def check_blocked_keys(namespace: Namespace) -> Iterator[Problem]:
     If calls were dropped for a message that seems lost, it is reported as soon as it is due: as a notice until it is `LATE_S` old.
     """
     late_before = time.time() - LATE_S
-    empty_at = _oldest_backlog_start(namespace)
+    empty_at = oldest_backlog_start(namespace)
     lost = list[TaskInfo]()
     for task in namespace.tasks:
         if _is_at_broker(task):
@@ -54,16 +53,6 @@ def check_blocked_keys(namespace: Namespace) -> Iterator[Problem]:
     lost.sort(key=attrgetter("since"))
     for tasks in grouped(lost, attrgetter("name")).values():
         yield _keys_of_lost_messages(tasks, namespace, late_before)
-
-
-def _oldest_backlog_start(namespace: Namespace) -> float:
-    """Return when the queue with the oldest backlog was last empty; infinity if no queue has messages."""
-    empty_at = math.inf
-    for app in namespace.apps:
-        for queue in app.queues:
-            if queue.report is not None and queue.report.messages:
-                empty_at = min(empty_at, queue.report.empty_at)
-    return empty_at
 
 
 def _is_at_broker(task: TaskInfo) -> bool:
@@ -108,13 +97,15 @@ def _keys_of_lost_messages(tasks: Sequence[TaskInfo], namespace: Namespace, late
     task, *others = tasks
     statement = f"`delay()` sends nothing for {_describe_call(task)}"
     if others:
-        statement += f", and {plural(len(others), 'other key')}"
+        at_least = "at least " if State.QUEUED in namespace.snapshot.cut_states else ""
+        statement += f", and {at_least}{plural(len(others), 'other key')}"
 
     to_do = (
         f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, a later call has it sent "
         f"again within about a minute; {clear_command(task)} frees the key at once. Also check that its queue has a "
         "worker, and none of another deployment: `celery -A APP inspect active_queues` lists all"
     )
+    to_do = sentences(describe_restart(namespace, after=task.since), to_do)
 
     key_path, _, _ = namespace.snapshot.reserved[task.id].path.rpartition("/")
     repair = Repair("free", f"{key_path}/lock", task.id)

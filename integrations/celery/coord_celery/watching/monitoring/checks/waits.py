@@ -54,7 +54,7 @@ def check_waiting(namespace: Namespace) -> Iterator[Problem]:
             problem = _busy_gate(limit, gate, namespace)
         else:
             continue  # without a dispatcher, `problems.py` reports why these tasks are stuck
-        yield _with_waiting_tasks(problem, gate, waiting, tasks_by_path.get(gate.path, ()))
+        yield _with_waiting_tasks(problem, gate, waiting, tasks_by_path.get(gate.path, ()), namespace)
 
 
 def _paused_limit(limit: LimitState, gate: Gate, key: str, namespace: Namespace) -> Problem:
@@ -90,13 +90,13 @@ def _busy_gate(limit: LimitState, gate: Gate, namespace: Namespace) -> Problem:
     return replace(problem, advice_group=(name, advice), details=details)
 
 
-def _with_waiting_tasks(problem: Problem, gate: Gate, count: int, known_tasks: Sequence[TaskInfo]) -> Problem:
+def _with_waiting_tasks(problem: Problem, gate: Gate, count: int, known_tasks: Sequence[TaskInfo], namespace: Namespace) -> Problem:
     """Add how many tasks wait, and for how long.  `known_tasks`: the oldest first."""
     task_name = known_tasks[0].name if known_tasks else ""
     if not count:
         return replace(problem, task=task_name)
 
-    statement = f"{problem.statement}: {plural(count, 'task waits', 'tasks wait')}"
+    statement = f"{problem.statement}: {namespace.describe_waiting(count)}"
     wait = ""
     if gate.waits_since:
         oldest = "The oldest"
@@ -121,6 +121,8 @@ def _explain_wait(gate: Gate, namespace: Namespace, *, declared_limit: int) -> _
     if gate.is_rate:
         advice = "They start as fast as the rate allows, evenly spaced unless it has a `burst`"
         return _Explanation(f"The rate limit of {name} is reached", advice, ends_by_itself=True)
+    if not gate.is_read:
+        return _Explanation(f"The lock or limit of {name} has a queue", "Its page shows its holders")
     if 0 < gate.limit < declared_limit:
         advice = f"A holder has other code, or an operator has set it. To undo that: `{_reset_command(gate)}`"
         return _Explanation(f"The limit of {name} is {gate.limit:,}, although the code says {declared_limit:,}", advice)
@@ -167,6 +169,9 @@ def _describe_holder(gate: Gate, namespace: Namespace) -> str:
         record = namespace.record_of(gate.holder)
         if record and record.name:
             return f"A run of {record.name}"
+        holding = namespace.snapshot.holdings.get(gate.holder)
+        if holding and holding.name and not resource_at(gate.path):
+            return f"A run of {holding.name}"
         return "A task"
 
     holder = gate.holder or "A program"

@@ -62,7 +62,8 @@ def check_long_tasks(namespace: Namespace) -> Iterator[Problem]:
 
 
 def _workers_of(namespace: Namespace) -> list[WorkerInfo]:
-    return [worker.info for worker in namespace.snapshot.workers if worker.info is not None]
+    """Return the workers whose reports are up to date."""
+    return [worker.info for worker in namespace.snapshot.workers if worker.info is not None and not worker.is_silent]
 
 
 def _latest_missed_run_ids(namespace: Namespace) -> set[str]:
