@@ -11,6 +11,7 @@ may see and do, and keeps all state: several consoles can run, and each can answ
 - `search`, `search_names`, `search_filter`: the search.
 - `payloads`: shows bytes exactly.
 - `curves`, `history`: the charts and the events, from what the nodes remember.
+- `aliases`: what pages show for names that have the arguments of a task.
 - `menu`: the navigation.  `metrics`: the state of tasks, for Prometheus.
 - `actions`: the form of an operator's action.  `proposals`: the core's actions.
 - `submissions`: lets a form act once, and follows it to its end.  `receipts`: shows visitors what their actions have done.

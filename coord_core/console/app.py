@@ -15,6 +15,7 @@ from coord_core.client.arguments import full_path
 from coord_core.client.url import ClientUrl
 from coord_core.console import api, login, metrics, pages, proposals
 from coord_core.console.airflow import Airflow
+from coord_core.console.aliases import Aliases
 from coord_core.console.answers import Answers
 from coord_core.console.clients import Clients
 from coord_core.console.login import CookieCipher
@@ -89,6 +90,7 @@ def create_app(
     app.state.clients = clients
     app.state.answers = answers
     app.state.recent = RecentPages()
+    app.state.aliases = Aliases()
     app.state.searches = Searches(plugins)
     app.state.submissions = Submissions()
     app.state.cipher = CookieCipher.read(secret_file)

@@ -145,6 +145,14 @@ class Plugin:
         """Return what a lock belongs to, such as "Celery task shop.report, key 7"; "" if the plugin does not know it."""
         return ""
 
+    def with_aliases(self, text: str) -> str:
+        """Return a name, or a sentence with names, with an alias for each private part of a name."""
+        return text
+
+    async def name_of(self, visit: Visit, alias: str) -> str:
+        """Return the name behind an alias; the text itself if it has none.  Raises `NotFound`."""
+        return alias
+
     def owns_lot(self, lot: str) -> bool:
         return False
 
@@ -207,6 +215,16 @@ class Plugins:
         for plugin in self.all:
             payload = plugin.preview(payload)
         return payload
+
+    def with_aliases(self, text: str) -> str:
+        for plugin in self.all:
+            text = plugin.with_aliases(text)
+        return text
+
+    async def name_of(self, visit: Visit, alias: str) -> str:
+        for plugin in self.all:
+            alias = await plugin.name_of(visit, alias)
+        return alias
 
     def of_lot(self, lot: str) -> Plugin | None:
         return next((plugin for plugin in self.all if plugin.owns_lot(lot)), None)

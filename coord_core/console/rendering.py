@@ -6,7 +6,7 @@ characters visible.  No page has a script or a style of its own, so browsers are
 
 import hashlib
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
@@ -38,6 +38,8 @@ _SAFE_PATH_CHARACTERS = "/!$&'()*+,=:@"
 
 #: The age of the data of the page that is being rendered.  Macros cannot see the page's variables.
 _data_age_s = ContextVar("data_age_s", default=0.0)
+#: What that page shows for a text.
+_shown = ContextVar[Callable[[str], str]]("shown", default=str)
 
 
 def ages_from(seconds_ago: float) -> AbstractContextManager[object]:
@@ -45,13 +47,14 @@ def ages_from(seconds_ago: float) -> AbstractContextManager[object]:
     return _data_age_s.set(seconds_ago)
 
 
-def render(template: str, facts: Mapping[str, Any], root_path: str) -> str:
-    """Return the HTML of a page.  `root_path`: the path below which the visitor sees the console."""
+def render(template: str, facts: Mapping[str, Any], root_path: str, shown: Callable[[str], str] = str) -> str:
+    """Return the HTML of a page.  `root_path`: the path below which the visitor sees the console.  `shown`: adds aliases."""
 
     def url(path: str, **query: object) -> str:
         return link(path, root_path, **query)
 
-    return _environment.get_template(f"{template}.html").render(facts, url=url, assets=ASSETS_VERSION)
+    with _shown.set(shown):
+        return _environment.get_template(f"{template}.html").render({"url": url, **facts}, assets=ASSETS_VERSION)
 
 
 def add_templates(folders: Iterable[Path]) -> None:
@@ -70,7 +73,7 @@ def link(path: str, root_path: str = "", **query: object) -> str:
 
 def name(path: object) -> Markup:
     """Return a name that can be wrapped after each slash, and cannot change the direction of the text around it."""
-    first, *others = escaped(str(path)).split("/")
+    first, *others = escaped(_shown.get()(str(path))).split("/")
     start = f"{first}/{others.pop(0)}" if others else first
     return Markup("<bdi class=name>{}</bdi>").format(Markup("/<wbr>").join([start, *others]))
 
@@ -129,7 +132,7 @@ def waiting(number: int) -> str:
 
 def paragraphs(text: str) -> Markup:
     """Return a text as HTML, with its `backquoted` commands as code."""
-    parts = [escaped(part) for part in text.split("`")]
+    parts = [escaped(part) for part in _shown.get()(text).split("`")]
     return Markup("").join(
         Markup("<code>{}</code>").format(part) if odd else escape(part) for part, odd in _flag_odd_indexes(parts)
     )
@@ -145,7 +148,7 @@ def _flag_odd_indexes(parts: Iterable[str]) -> Iterable[tuple[str, bool]]:
 
 
 def _finalize(value: object) -> object:
-    return escaped(value) if type(value) is str else value
+    return escaped(_shown.get()(value)) if type(value) is str else value
 
 
 _loader = FileSystemLoader(_FOLDER / "templates")

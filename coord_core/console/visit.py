@@ -10,7 +10,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import wraps
+from functools import cached_property, wraps
 from http import HTTPStatus
 from typing import Any
 
@@ -20,6 +20,7 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 from coord_core import typos
 from coord_core.access import Role, covering
 from coord_core.client.for_plugins import AsyncClient
+from coord_core.console.aliases import FIELDS, Aliases
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S, FRESH_S, REFRESH_TIMEOUT_S, Answers, Outdated
 from coord_core.console.clients import Clients, refusal_in
 from coord_core.console.login import login_of
@@ -121,6 +122,9 @@ class Visit:
         #: Set by `read_menu`.
         self.menu = Menu()
         self.is_logged_in = bool(token)
+        self._aliases: Aliases = request.app.state.aliases
+        #: The name behind each alias in the page's address.
+        self.aliased: dict[str, str] = {}
 
     async def ask[T](
         self,
@@ -204,11 +208,40 @@ class Visit:
             self.outdated = outdated
 
     def given(self, name: str, default: str = "") -> str:
-        """Return a field of the URL's query."""
-        return self.request.query_params.get(name, default)
+        """Return a field of the URL's query.  For an alias, return its name."""
+        text = self.request.query_params.get(name, default)
+        return self.aliased.get(text, text) if name in FIELDS else text
+
+    async def read_aliases(self) -> None:
+        """Find the names behind the aliases in the page's address.  Raises `NotFound` if one is not in use any more."""
+        for text in filter(None, map(self.request.query_params.get, FIELDS)):
+            name = self._aliases.name_of(self._token, text) or await self.plugins.name_of(self, text)
+            if name != text:
+                self.aliased[text] = name
+                self._aliases.add(self._token, text, name)
+
+    @cached_property
+    def shows_arguments(self) -> bool:
+        """Whether the visitor has asked for what aliases hide, or has typed it.  Read it only after the page's questions."""
+        query = self.request.query_params
+        typed = filter(None, map(query.get, (*FIELDS, "q")))
+        return query.get("show") == "arguments" or any(self.plugins.with_aliases(text) != text for text in typed)
+
+    def shown(self, text: str) -> str:
+        """Return a name, or a sentence with names, as this page shows it."""
+        if self.shows_arguments:
+            return text
+        for alias, name in self.aliased.items():
+            text = text.replace(name, alias)
+        return self.plugins.with_aliases(text)
 
     def command(self, command: str, name: str, *arguments: str, options: Mapping[str, object] | None = None) -> str:
-        """Return a `coord` command for the resource `name`.  It names its namespace, because the visitor's URL may have another."""
+        """Return a `coord` command for the resource `name`.  It names its namespace, because the visitor's URL may have another.
+
+        Returns "" if the page does not show its names.
+        """
+        if any(self.shown(word) != word for word in (name, *arguments)):
+            return ""
         namespace = self.client.namespace
         if typos.in_namespace(namespace, is_encoded=False):  # the option would refuse it
             namespace, name = "", namespace + name
@@ -219,6 +252,11 @@ class Visit:
 
     def link(self, path: str, **query: object) -> str:
         """Return the address of a page."""
+        for parameter in FIELDS:
+            name = query.get(parameter)
+            if isinstance(name, str) and (alias := self.shown(name)) != name:
+                self._aliases.add(self._token, alias, name)
+                query[parameter] = alias
         return link(path, self.request.scope.get("root_path", ""), **query)
 
 
@@ -266,6 +304,7 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]], *, is_cached: 
         async def answer(notices: Sequence[Notice] = ()) -> Response:
             try:
                 await visit.read_menu()
+                await visit.read_aliases()
                 found = await describe(visit)
             except AuthenticationFailed as error:
                 return _redirect_to_login(request, error, had_token=bool(token))
@@ -328,9 +367,14 @@ async def _render_response(visit: Visit, found: Page, notices: Sequence[Notice])
         "logged_in": visit.is_logged_in,
         "menu": visit.menu,
         "notices": [notice for notice in notices if notice.state],
+        "url": visit.link,
+        "shows_arguments": visit.shows_arguments,
+        "has_alias": bool(visit.aliased),
+        "with_arguments": f"?{visit.request.url.include_query_params(show='arguments').query}",
     }
+    shown = str if facts["path"].startswith("/topics/") else visit.shown  # a message is shown as it is
     with ages_from(0.0 if visit.outdated is None else visit.outdated.age_s):
-        return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)
+        return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", ""), shown), found.status)
 
 
 def error_page(error: CoordError) -> Page:

@@ -1,12 +1,14 @@
 """The pages in a real browser: they update themselves, an operator can act, and nothing comes from another host."""
 
 import re
+import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from importlib import resources
 from importlib.util import find_spec
+from urllib.parse import urlencode
 
 import pytest
 from coord_celery.watching.reports.queues import LimitReport, QueueReport
@@ -159,11 +161,27 @@ def celery_pages(client) -> list[str]:
         "/work/pause?name=/crm",
         "/work/tasks",
         "/work/task?id=broken",
+        "/work/task?id=broken&show=arguments",
         "/work/task?id=late",
         "/work/kind?name=shop.sync",
         "/work/workers",
         "/locks?q=shop",
     ]
+
+
+@pytest.mark.slow
+def test_browser_copies_a_command_exactly(cluster: Dev, url: str, page):
+    name = "/it's  $HOME `id` ü\xa0\xad\n "
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    with coord_core.connect(cluster.url, label="backup") as client, client.lock(name):
+        page.goto(f"{url}/locks/show?{urlencode({'name': name})}")
+        page.get_by_role("button", name="Copy").click()
+        command = page.evaluate("navigator.clipboard.readText()")
+        page.locator(".command code").select_text()
+        assert page.evaluate("getSelection().toString()") == command
+
+        in_shell = f"{shlex.join(COORD)} --url {shlex.quote(cluster.url)}{command.removeprefix('coord')}"
+        assert "backup" in subprocess.run(["bash", "-c", in_shell], capture_output=True, text=True, check=True).stdout
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from coord_celery.watching.monitoring.arguments import shown_key
 
 import coord_core
 from coord_core import AsyncClient
@@ -239,7 +240,7 @@ async def test_search_finds_a_parked_task(browser: Browser, client: AsyncClient)
         for task in ("task-a", "task-b"):
             await client.parking("/celery/apps/shop/waiting").park(name, task, b"", lock=name)
         found = await browser.get("/locks?q=task-b")
-        assert "shop.report 7 task-b" in found.text
+        assert f"shop.report {shown_key('7')} task-b" in found.text
         assert "waiting for its lock" in found.text
         assert "task-a" not in found.text
         assert 'data-label="waiting"><b>2</b>' in (await browser.get("/locks?q=shop.report")).html

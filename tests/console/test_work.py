@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 import pytest
 from coord_celery.beat.rules import next_due_ms
 from coord_celery.cluster.paths import app_path, lock_path
+from coord_celery.watching.monitoring.arguments import shown_key
 
 import coord_core
 from coord_core import OutgoingMessage
@@ -42,7 +43,7 @@ async def test_work_page_shows_celery_tasks_and_schedules(nodes: Nodes, open_con
         ]
         await client.topic("/celery/events").publish_all([OutgoingMessage(json.dumps(each).encode()) for each in events])
         page = await browser.get("/work")
-        for expected in ("shop.report 7", "no worker of its app runs", "failed", "ConnectionError()"):
+        for expected in (f"shop.report {shown_key('7')}", "no worker of its app runs", "failed", "ConnectionError"):
             assert expected in page.text
         for path in ("/", "/work/beat"):
             assert re.search("every minute .* celery beat", (await browser.get(path)).text)

@@ -38,6 +38,7 @@ def init_app(app: Celery) -> Celery:
     """
     if not hasattr(app, "coord_link"):
         app.coord_link = AppLink(app)
+        app.coord_module = ""
         app.coord_renewer = None
         app.coord_delayed_calls = None
         app.steps["worker"].update((CoordStep, CoordThreadsStep, EventsStep, HandlersStep))

@@ -45,6 +45,7 @@ from coord_celery.watching.observer import Observer
 from coord_celery.watching.reports.activity import Activity
 from coord_celery.watching.reports.configuration import ConfigurationReport
 from coord_celery.watching.reports.outcomes import Batch
+from coord_celery.watching.reports.queues import given_module
 from coord_celery.watching.reports.reporter import Reporter
 from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.greenlet_session import GreenletSession
@@ -68,6 +69,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         """Raises `ImproperlyConfigured` if the plugin cannot work with this Celery or this pool."""
         super().__init__(worker, **options)
         check_worker(worker.app)
+        worker.app.coord_module = given_module()
         self._pool = pool_of(worker)
         self._link: AppLink = worker.app.coord_link
         self._session: WorkerSession | None = None

@@ -150,6 +150,11 @@ def outbox_lock_path(app_name: str | None, project: str) -> str:
     return project_path(app_path(app_name, "outbox"), project)
 
 
+def key_segment(key: str) -> str:
+    """Return a key as a task's paths have it."""
+    return _segment(key, KEY_BYTES_MAX)
+
+
 def reservation_path(task_name: str, key: str) -> str:
     """Return the path of the reservation of one key of one task."""
     return singleton_paths(task_name, key)[1]

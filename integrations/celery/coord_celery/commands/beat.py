@@ -1,7 +1,7 @@
 """`celery coord beat`: shows and changes the periodic tasks of the app's beats."""
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import datetime
 from typing import Any
 
@@ -14,6 +14,7 @@ from coord_celery.beat.rules import schedule_of
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.commands.table import table
 from coord_celery.commands.tasks import ask
+from coord_celery.watching.monitoring.arguments import ALIAS, entry_named, shown_entry
 from coord_celery.watching.monitoring.schedules import run_now
 from coord_core.text import escaped
 
@@ -49,7 +50,7 @@ def ls(ctx: click.Context, as_json: bool) -> None:
         click.echo(line)
     for entry in entries:
         if entry.fault:
-            click.echo(escaped(f"{entry.name} is not published: {entry.fault}"), err=True)
+            click.echo(escaped(f"{shown_entry(entry.name)} is not published: {entry.fault}"), err=True)
 
 
 @beat.command()
@@ -96,7 +97,7 @@ def add(ctx: click.Context, /, name: str, task: str, args: Any, kwargs: Any, opt
 @click.pass_context
 def remove(ctx: click.Context, name: str) -> None:
     """Remove the entry NAME.  Entries of beat_schedule can only be disabled."""
-    _print_result(BeatEntries(ctx.obj.app).remove(name), "there is no entry with this name")
+    _print_result(BeatEntries(ctx.obj.app).remove(_real_name(ctx, name)), "there is no entry with this name")
 
 
 @beat.command()
@@ -104,7 +105,7 @@ def remove(ctx: click.Context, name: str) -> None:
 @click.pass_context
 def disable(ctx: click.Context, name: str) -> None:
     """Disable the entry NAME; also works for entries of beat_schedule."""
-    _print_result(BeatEntries(ctx.obj.app).disable(name), "it is disabled already")
+    _print_result(BeatEntries(ctx.obj.app).disable(_real_name(ctx, name)), "it is disabled already")
 
 
 @beat.command()
@@ -112,7 +113,7 @@ def disable(ctx: click.Context, name: str) -> None:
 @click.pass_context
 def enable(ctx: click.Context, name: str) -> None:
     """Enable the entry NAME again; due times count from now."""
-    _print_result(BeatEntries(ctx.obj.app).enable(name), "it is enabled already")
+    _print_result(BeatEntries(ctx.obj.app).enable(_real_name(ctx, name)), "it is enabled already")
 
 
 @beat.command()
@@ -121,6 +122,7 @@ def enable(ctx: click.Context, name: str) -> None:
 def run(ctx: click.Context, name: str) -> None:
     """Let the leading beat publish the entry NAME now.  Its next due time stays the same."""
     path = BeatSettings.read(ctx.obj.app).path
+    name = _real_name(ctx, name)
     unsent = ask(ctx.obj.app, lambda client: run_now(client, path, name)).unsent
     if unsent and unsent != DUPLICATE:
         raise click.ClickException(escaped(f"the beat could not send the task ({unsent}): see its log"))
@@ -140,11 +142,19 @@ def sign(ctx: click.Context, names: tuple[str, ...]) -> None:
         _print_result(entries.sign(name), "it is signed already")
 
 
+def _real_name(ctx: click.Context, name: str) -> str:
+    """Return the name of an entry that may be given as lists show it."""
+    if not ALIAS.search(name):
+        return name
+    return entry_named(name, [entry.name for entry in BeatEntries(ctx.obj.app).list()])
+
+
 def _print_result(changed: bool, otherwise: str) -> None:
     click.echo("done" if changed else f"nothing to do: {otherwise}")
 
 
 def _format_table(entries: tuple[ListedEntry, ...]) -> list[str]:
+    entries = tuple(replace(entry, name=shown_entry(entry.name)) for entry in entries)
     return table(_COLUMNS, ([_cell(entry, column) for column in _COLUMNS] for entry in entries))
 
 

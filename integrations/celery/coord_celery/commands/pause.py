@@ -3,15 +3,18 @@
 import click
 from celery import Celery
 
-from coord_celery.cluster.paths import shared_path
+from coord_celery.cluster.paths import limit_of_rate, shared_path
 from coord_celery.commands.call import GivenCall, call_options
-from coord_celery.definition.limit import Limit, limits_of
+from coord_celery.commands.tasks import read_overview
+from coord_celery.definition.limit import Limit, limits_of, root_of
+from coord_celery.watching.monitoring.arguments import ALIAS, shown_key
 from coord_core.cli.durations import DURATION, show_duration
+from coord_core.client.jobs import Jobs
 from coord_core.text import escaped
 
 _name = click.argument("name")
 _task = click.argument("task", required=False)
-_key = click.option("--key", help="Only this key of a limit that has keys.")
+_key = click.option("--key", help="Only this key of a limit that has keys.  `resume` also takes its alias.")
 
 
 def find_limit(app: Celery, name: str, key: str | None) -> Limit:
@@ -42,6 +45,28 @@ def _remove_limit_of_0(app: Celery, limit: Limit, key: str | None) -> bool:
     if is_stopped := semaphore.state(0, 0).limit == 0:
         semaphore.set_limit(None)
     return bool(is_stopped)
+
+
+def _resume(app: Celery, limit: Limit, key: str | None) -> bool:
+    """Return whether the limit, or its key, was paused or set to 0."""
+    if key is not None and ALIAS.fullmatch(key):
+        return _resume_by_alias(app, limit, key)
+    was_paused, was_stopped = limit.resume(key, app), _remove_limit_of_0(app, limit, key)
+    return was_paused or was_stopped
+
+
+def _resume_by_alias(app: Celery, limit: Limit, alias: str) -> bool:
+    """Go by the key's path, because a hashed or shortened key cannot be read from that."""
+    states = (state for namespace in read_overview(app).namespaces for state in namespace.limits)
+    rows = (row for state in states if state.info.path == root_of(limit) for row in state.gates)
+    gates = [row.gate for row in rows if shown_key(row.key) == alias]
+    client = app.coord_link.client()
+    was_paused = False
+    for gate in gates:
+        was_paused |= Jobs(client).pause(limit_of_rate(gate.path) or gate.path, None) > 0
+        if gate.is_stopped:
+            client.semaphore(gate.path, 1).set_limit(None)
+    return was_paused or any(gate.is_stopped for gate in gates)
 
 
 def _describe(name: str, key: str | None) -> str:
@@ -86,8 +111,7 @@ def resume(ctx: click.Context, name: str, task: str | None, key: str | None, cal
     """
     limit = find_limit(ctx.obj.app, name, key)
     key = _selected_key(ctx.obj.app, limit, task, key, call)
-    was_paused, was_stopped = limit.resume(key, ctx.obj.app), _remove_limit_of_0(ctx.obj.app, limit, key)
-    if was_paused or was_stopped:
+    if _resume(ctx.obj.app, limit, key):
         click.echo(f"the pause of {_describe(name, key)} is over")
     else:
         hint = "; a pause of one key and a pause of all keys each need their own resume" if limit.key else ""

@@ -14,6 +14,7 @@ from coord_celery.commands.call import GivenCall, call_options
 from coord_celery.commands.purge import delete
 from coord_celery.commands.table import PAGE_ROWS, long_table
 from coord_celery.commands.tasks import ask
+from coord_celery.watching.monitoring.arguments import ALIAS, shown_key
 from coord_celery.watching.monitoring.snapshot import Reserved, clear_reservation, reserved_keys
 from coord_core import AsyncClient
 from coord_core.cli.durations import show_duration
@@ -53,10 +54,18 @@ def _read_keys(app: Celery, task_name: str | None, key: str | None) -> Iterator[
 
 def _selected_key(app: Celery, task_name: str | None, key: str | None, call: GivenCall | None) -> str | None:
     if call is None:
-        return key
+        return _real_key(app, task_name, key)
     if key is not None:
         raise click.UsageError("give either a key or the call's arguments")
     return call.key(app, task_name)
+
+
+def _real_key(app: Celery, task_name: str | None, key: str | None) -> str | None:
+    """Return a key that may be given by its alias."""
+    if key is None or not ALIAS.fullmatch(key):
+        return key
+    keys = (each.resource.key for each in _read_keys(app, task_name, None))
+    return next((each for each in keys if shown_key(each) == key), key)
 
 
 def _prefix_of(task_name: str | None, key: str | None) -> str:

@@ -1,7 +1,6 @@
 """`celery coord tasks`, `workers` and `why`: what the console shows of the app's tasks."""
 
 import json
-import shlex
 import time
 from collections.abc import Awaitable, Callable, Mapping
 
@@ -15,12 +14,13 @@ from coord_celery.commands.call import GivenCall, call_options
 from coord_celery.commands.table import table
 from coord_celery.reservations.read_first import without_errors
 from coord_celery.watching.monitoring import room
+from coord_celery.watching.monitoring.arguments import without_keys
 from coord_celery.watching.monitoring.history import TASKS_MAX, indexed_key
 from coord_celery.watching.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.watching.monitoring.problem import LEVELS, sentences, without_repeated_advice
 from coord_celery.watching.monitoring.projects import Projects
 from coord_celery.watching.monitoring.task_info import State, TaskInfo
-from coord_celery.watching.reports.queues import AppReport, measure_once
+from coord_celery.watching.reports.queues import AppReport, given_module, measure_once
 from coord_core import AsyncClient
 from coord_core.client.for_plugins import gather
 from coord_core.text import escaped, plural, show_duration
@@ -51,10 +51,18 @@ def read_overview(app: Celery, reports: Mapping[str, AppReport] | None = None, *
 @call_options
 @click.option("--state", type=click.Choice([state.value for state in State]), help="Only tasks in this state.")
 @click.option("--limit", type=click.IntRange(1), help="Maximum number of tasks.  [default: all]")
+@click.option("--show-keys", is_flag=True, help="Print keys and the texts of exceptions, which can have arguments.")
 @_json
 @click.pass_context
 def tasks(
-    ctx: click.Context, words: tuple[str, ...], call: GivenCall | None, state: str | None, limit: int | None, as_json: bool
+    ctx: click.Context,
+    words: tuple[str, ...],
+    *,
+    call: GivenCall | None,
+    state: str | None,
+    limit: int | None,
+    show_keys: bool,
+    as_json: bool,
 ) -> None:
     """List tasks with their states, the latest first.
 
@@ -73,6 +81,9 @@ def tasks(
     if key is not None:
         found = _with_key(found, words[0], key)
     shown = found[:limit]
+    if not show_keys:
+        keyed_limits = _keyed_limits(overview)
+        shown = [_without_arguments(task, keyed_limits) for task in shown]
     columns = ("task", "key", "id", "state", "since", "worker", "detail")
     for line in (json.dumps(msgspec.to_builtins(task)) for task in shown) if as_json else table(columns, map(_format_row, shown)):
         click.echo(line)
@@ -82,7 +93,7 @@ def tasks(
         click.echo(f"{plural(overview.unnamed, 'more task waits', 'more tasks wait')}, whose ids are not known", err=True)
     histories = [history for namespace in overview.namespaces for history in namespace.histories.values()]
     if any(history.is_topic_longer or len(history.tasks) >= TASKS_MAX for history in histories):
-        click.echo("older tasks are missing: `celery coord topic read` prints all events of coord_events_topic", err=True)
+        click.echo("older tasks are missing: the command `topic read` prints all events of coord_events_topic", err=True)
 
 
 @click.command()
@@ -122,7 +133,8 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     Example:
       celery -A shop coord why --fail-on warning || mail -s tasks ops
     """
-    app, module = ctx.obj.app, ctx.find_root().params.get("app")
+    app = ctx.obj.app
+    app.coord_module = given_module()
     client = app.coord_link.client()
     overview = read_overview(app, {name_of_app(app.main): measure_once(app, client)})
     room_problems, unchecked_room = room.check_room(client)
@@ -132,11 +144,11 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     if uses_rabbitmq:
         unchecked.append(_ALARMS)
 
-    app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
+    keyed_limits = _keyed_limits(overview)
     for problem in problems if as_json else without_repeated_advice(problems):
-        to_do = problem.to_do.replace("-A APP", app_option)
+        to_do = problem.to_do
         fields: dict[str, object] = {"level": problem.level, "kind": problem.kind, "statement": problem.statement, "advice": to_do}
-        fields |= {"about": problem.about, "subject": problem.subject, "changes": problem.changes}
+        fields |= {"about": problem.about, "subject": without_keys(problem.subject, keyed_limits), "changes": problem.changes}
         text = sentences(problem.statement, to_do, *problem.changes)
         click.echo(json.dumps(fields) if as_json else escaped(f"{problem.level}: {text}."))
     if not (problems or as_json):
@@ -145,6 +157,15 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     elif uses_rabbitmq and not as_json:  # an alarm may be the cause of the problems
         click.echo(f"not checked: {_ALARMS}", err=True)
     ctx.exit(1 if any(LEVELS.index(problem.level) <= LEVELS.index(fail_on) for problem in problems) else 0)
+
+
+def _keyed_limits(overview: Overview) -> list[str]:
+    return [path for namespace in overview.namespaces for path in namespace.keyed_limits]
+
+
+def _without_arguments(task: TaskInfo, keyed_limits: list[str]) -> TaskInfo:
+    path = without_keys(task.path, keyed_limits)
+    return msgspec.structs.replace(task, key=task.shown_key, exception=task.shown_error, entry=task.shown_entry, path=path)
 
 
 def _with_key(found: list[TaskInfo], name: str, key: str) -> list[TaskInfo]:

@@ -5,6 +5,7 @@ import time
 
 import pytest
 from coord_celery.cluster.paths import WORKFLOW_TASK, lock_path
+from coord_celery.watching.monitoring.arguments import shown_key
 from coord_celery.watching.reports.queues import QueueReport
 from coord_celery.worker.membership import MORE_QUEUES, LongTask
 
@@ -46,7 +47,7 @@ def test_wrong_queue_of_a_singleton_task_is_named_instead_of_a_lost_message(stag
     assert console.worst() == ("warning", f"Calls of shop.sync {WRONG_QUEUE}")
     text = console.get("/").text
     assert LOST_MESSAGE not in text
-    assert ("queue clear shop.sync 7" in text) != is_replaceable
+    assert (f"queue clear shop.sync '{shown_key('7')}'" in text) != is_replaceable
     assert "the queue reprots" in console.get("/work/task?id=a").text
 
 
@@ -134,7 +135,7 @@ def test_advice_is_shown_once_for_each_kind_of_task_but_json_and_metrics_have_al
 
     for text in (console.get("/").text, invoke(app, "why")[1]):
         assert text.count(advice) == 2
-        assert all(task_id in text for task_id in names)
+        assert all((shown_key(task_id) if cause is held_lock else task_id) in text for task_id in names)
     assert console.get("/work/kind?name=shop.sync").text.count(advice) <= 1
 
     problems = map(json.loads, invoke(app, "why", "--json")[1].splitlines())

@@ -38,9 +38,11 @@ def start_with_traffic(site, *options):
 def test_error_that_a_task_catches_is_reported(site, pool):
     call = start_with_traffic(site, "-P", pool)
     (site.directory / "careful").touch()
-    repeat_until_shown(site, "no mail for …: OSError(careful is broken)", call)
+    repeat_until_shown(site, "careful has begun to log errors in careful", call)
     assert site.console.headline()[1] == FINE
-    assert "no mail for …" in invoke(site.app, "why")[1]
+    assert "has begun to log errors in `careful`" in invoke(site.app, "why")[1]
+    assert "no mail for" not in site.console.get("/work/kind?name=careful").html
+    assert "no mail for …: OSError(careful is broken)" in site.console.get("/work/kind?name=careful&show=arguments").text
     assert "no mail for user" in (site.directory / "1.log").read_text()
 
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from html import unescape
 
 import pytest
+from coord_celery.watching.monitoring.arguments import shown_key
 from coord_celery.watching.monitoring.changes import Change
 from coord_celery.watching.reports.queues import LimitReport
 
@@ -81,9 +82,12 @@ def test_commands_to_copy_have_no_placeholder(stage, console):
     Jobs(stage.client).pause("/crm/a", 3_600)
     arrive(stage, Need(PERMITS, "/crm/a", 1, 2, pauses=("/crm", "/crm/a")), "waiting")
     stage.hold("first")
+    stage.was_due(1)
     assert copied("/work/beat") == [["celery", "coord", "beat", "ls"]]
-    assert copied("/work/resume?name=/crm/a") == [["celery", "coord", "resume", "crm", "--key", "a"]]
-    assert copied(f"/work/free?name={LOCK}&task=first") == []
+    assert copied("/work/resume?name=/crm/a") == [["celery", "coord", "resume", "crm", "--key", shown_key("a")]]
+    ((*start, token, _, reason, _, namespace),) = copied(f"/work/free?name={LOCK}&task=first")
+    assert (start, token.isdecimal()) == (["coord", "locks", "break", LOCK, "--token"], True)
+    assert (reason, namespace) == ("by an operator", stage.client.namespace)
 
 
 def test_key_of_a_task_has_one_button_with_one_name(stage, console):
@@ -99,6 +103,6 @@ def test_each_repair_says_what_it_has_done(stage, console):
     for path, text in {
         "/work/pause?name=/crm": "The limit crm was paused for 1 hour.",
         "/work/resume?name=/crm": "The limit /crm was resumed.",
-        f"/work/free?name={LOCK}&task=lost": "The task lost no longer has the key of shop.sync (7).",
+        f"/work/free?name={LOCK}&task=lost": f"The task lost no longer has the key of shop.sync ({shown_key('7')}).",
     }.items():
         assert text in console.get(console.post(path, reason="test", duration="1h").headers["location"]).text

@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from coord_celery.cluster.paths import app_path, lock_path, parked_id, permits_path, reservation_path, resource_at, spare_id
 from coord_celery.watching.monitoring import history
+from coord_celery.watching.monitoring.arguments import shown_key
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -173,8 +174,8 @@ def test_first_page_explains_why_tasks_do_not_run(stage, console, project):
     for expected in (
         "3 tasks wait (shop.mail, shop.sync), and no worker of their app is connected to coord",
         "No beat runs, so 1 periodic task is not published nightly was due 1 hour and 30 minutes ago",
-        "delay() sends nothing for shop.sync (7)",
-        "celery -A APP coord queue clear shop.sync 7",
+        f"delay() sends nothing for shop.sync ({shown_key('7')})",
+        f"celery coord queue clear shop.sync '{shown_key('7')}'",
         "1 task was lost with the worker celery@dead",
         "shop.sync has failed 3 times in a row",
         "The event handlers of billing are 11 events",
@@ -242,7 +243,7 @@ def test_console_shows_the_waiting_tasks_of_one_app_even_if_another_app_has_no_w
     stage.client.parking(app_path("billing", "waiting")).park(mail, "mail", b"", lock=mail)
     first = console.get("/").text
     assert "1 task waits (billing.mail), and no worker of its app is connected to coord" in first
-    assert "The lock of shop.sync (7) is held: 2 tasks wait" in first
+    assert f"The lock of shop.sync ({shown_key('7')}) is held: 2 tasks wait" in first
     assert console.get("/work").text.count("1 of 1 no worker") == 1
 
 
@@ -377,7 +378,7 @@ def test_duplicates_are_recorded_without_a_worker(app, declare, consoles):
     task, console = declare(), consoles(app.conf.coord_url)
     (task_id,) = {task.delay(7).id for _ in range(4)}
     until(lambda: "stood for3 calls" in console.get(f"/work/task?id={task_id}").text, "the duplicates", poll_s=0.1)
-    assert "delay() sends nothing for sync (account=7)" in console.get("/").text
+    assert f"delay() sends nothing for sync ({shown_key('account=7')})" in console.get("/").text
 
 
 @in_one_namespace
@@ -428,7 +429,7 @@ def test_menu_has_the_pages_about_tasks_and_sets_unused_kinds_aside(stage, conso
     ("steps", "holder", "state", "text"),
     [
         ([("started", "failed")], "", "failed", "its step shop.step has failed"),
-        ([("started", "failed"), ("started",)], "call", "failed", "Oops()"),
+        ([("started", "failed"), ("started",)], "call", "failed", "Oops"),
         ([("revoked",)], "", "failed", "was revoked"),
         ([("started", "succeeded"), ("started",)], "call", "running", "1 of its steps has succeeded"),
         ([], "call", "running", "Holds/shop/nightly"),

@@ -10,6 +10,7 @@ import pytest
 import redis
 from coord_celery import BeatEntries, singleton_task, singleton_workflow
 from coord_celery.waiting.parking import parking_path
+from coord_celery.watching.monitoring.arguments import shown_key
 
 from coord_core import OutgoingMessage
 from tests.console.crawling import PageParser
@@ -36,7 +37,7 @@ def crawl(console, *starts):
     while waiting:
         link = waiting.pop()
         name = "/work/tasks" if link.startswith("/work/tasks?") else link
-        if name not in pages:
+        if name not in pages and "show=arguments" not in link:
             answer = console.get(name)
             assert answer.status in (200, 404), link
             pages[name] = answer.html.replace("<wbr>", "")
@@ -61,7 +62,7 @@ def test_no_page_shows_the_arguments_of_events(app, consoles, topic):
     console = consoles(app.conf.coord_url)
     pages = crawl(console, "/", "/topics")
     assert leaks_in(pages) == {}
-    assert "KeyError(), for the key user_id=7" in console.get("/").text.replace(" ,", ",")
+    assert f"KeyError, for the key {shown_key('user_id=7')}" in console.get("/").text.replace(" ,", ",")
     assert "task-received" in console.get(f"/topics/show?name={topic}").text
     assert '"args": "kept"' in console.get("/topics/show?name=/orders").text
     assert [list(console.states(f"find={text}")) for text in ("t0", "user_id=7", WORD)] == [["t0"], ["t0"], []]

@@ -7,6 +7,7 @@ import time
 import pytest
 from coord_celery.cluster.paths import lock_path, outbox_lock_path
 from coord_celery.cluster.revoked import is_revoked
+from coord_celery.watching.monitoring.arguments import shown_key
 from coord_celery.watching.reports.queues import QueueMeter, QueueReport
 
 from coord_core import errors
@@ -56,7 +57,7 @@ def test_each_state_of_a_pending_call_is_shown_and_counted(app, stage, declare, 
         states = {"old": "succeeded", "another": "running", locked.id: "waiting", delayed.id: "queued", sent.id: "queued"}
         assert console.states() == states
         assert list(console.states("state=scheduled")) == [delayed.id]
-        assert console.worst() == ("notice", "The lock of sync (account=7) is held: 1 task waits")
+        assert console.worst() == ("notice", f"The lock of sync ({shown_key('account=7')}) is held: 1 task waits")
         assert console.metrics()["waiting_tasks", "sync"] == 2
         assert "A newer call replaces it" in console.get(f"/locks/show?name={LOCK}").text
         assert "secret" not in console.get(f"/work/task?id={delayed.id}").html

@@ -193,7 +193,7 @@ def test_beat_marks_entries_missing_from_its_schedule_as_removed(app):
 def test_last_failure_is_shown_without_any_event_until_the_next_success(stage, console):
     stage.outcomes("failed", name="shop.billing", ago=9 * 3_600, detail="OSError('full')")
     assert console.worst() == ("warning", "shop.billing failed 9 hours ago")
-    assert "OSError('full')" in console.get("/work/kind?name=shop.billing").text
+    assert "OSError" in console.get("/work/kind?name=shop.billing").text
     stage.outcomes("succeeded", name="shop.billing")
     assert console.worst() == FINE
 
@@ -379,7 +379,7 @@ def test_task_that_runs_much_longer_than_usual_is_reported(stage, console, took,
 def test_only_a_running_task_is_reported_as_hanging(stage, console, kinds):
     duplicate = {"type": "coord-duplicate", "uuid": "long", "hostname": "web", "count": 2}
     stage.publish(delivery("long", *kinds), [duplicate])
-    assert ("celery -A APP control terminate SIGTERM long" in console.get("/").text) == bool(kinds)
+    assert ("celery control terminate SIGTERM long" in console.get("/").text) == bool(kinds)
 
 
 def test_console_requests_only_listed_topics(console, cluster, namespace, monkeypatch):

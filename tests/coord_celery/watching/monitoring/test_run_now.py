@@ -89,7 +89,7 @@ def test_endless_backlog_does_not_hide_run_now_for_ever(stage, console):
 @pytest.mark.parametrize("outcome", ["waiting", "delayed", "retried"])
 def test_run_that_does_not_go_on_names_the_command(stage, console, outcome):
     stage.outcomes(outcome, entry="nightly", ago=7_200, due=stage.was_due(7_200))
-    assert "If its message is lost, run celery -A APP coord beat run" in console.get("/").text
+    assert "If its message is lost, run celery coord beat run nightly" in console.get("/").text
 
 
 @pytest.mark.parametrize("outcome", ["failed", "succeeded"])

@@ -5,6 +5,7 @@ from urllib.parse import quote
 
 import pytest
 from coord_celery import singleton_workflow
+from coord_celery.watching.monitoring.arguments import shown_key
 
 from tests.coord_celery.command_line import invoke
 from tests.coord_celery.watching.monitoring.conftest import end, last_lines
@@ -44,7 +45,7 @@ def test_pages_show_the_history_of_each_task(monitored_shop, console, pool):
     lock = console.get(f"/locks/show?name={quote('/celery/singleton/monitored.in_turn/key=7/lock')}")
     assert f"monitored.in_turn on {worker.name}@localhost has had it" in lock.text
     assert f'href="/work/task?id={second.id}"' in lock.html
-    page_with(console, "/", "The lock of monitored.in_turn (key=7) is held: 1 task waits")
+    page_with(console, "/", f"The lock of monitored.in_turn ({shown_key('key=7')}) is held: 1 task waits")
     page_with(console, "/work/workers", f"{worker.name}@localhost", f"5 × {pool.removesuffix('s')}")
 
     end(monitored_shop, first, "succeeded")
@@ -61,10 +62,12 @@ def test_pages_show_the_history_of_each_task(monitored_shop, console, pool):
         "Received, retry 1",
         "Failed: V",
     )
-    page = page_with(console, f"/work/task?id={second.id}", "no such key: 7", "Traceback", "Keykey=7", "Retries1", *steps)
+    page = page_with(
+        console, f"/work/task?id={second.id}&show=arguments", "no such key: 7", "Traceback", "keykey=7", "Retries1", *steps
+    )
     timeline = page.text.partition("Timeline")[2]
     assert sorted(steps, key=timeline.index) == list(steps)
-    page_with(console, "/work/kind?name=monitored.in_turn", "1 failed 1 succeeded", "ValueError('no such key: 7')", "key=7")
+    page_with(console, "/work/kind?name=monitored.in_turn", "1 failed 1 succeeded", "ValueError", shown_key("key=7"))
 
     holder = start(monitored_shop, "skipping")
     skipped = monitored_shop.app.tasks["monitored.skipping"].delay(7).id

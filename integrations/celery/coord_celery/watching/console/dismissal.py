@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from coord_celery.cluster.paths import APPS
-from coord_celery.watching.console.pages import APP_NOTE, TaskPages
+from coord_celery.watching.console.pages import TaskPages
 from coord_celery.watching.monitoring import losses
 from coord_celery.watching.monitoring.checks.deaths import reported_losses
 from coord_celery.watching.monitoring.namespace import Namespace
@@ -14,7 +14,7 @@ from coord_core.console.actions import Proposal
 from coord_core.console.visit import Visit
 from coord_core.text import command_line, plural
 
-_COMMAND = "celery coord dismiss"
+_COMMAND = "celery -A APP coord dismiss"
 _NOT_REPORTED = "There is nothing to dismiss: the report has ended already"
 
 
@@ -55,7 +55,6 @@ async def propose_dismissal(pages: TaskPages, visit: Visit) -> Proposal:
         act=act,
         request="DismissRuns",
         about=f"{visit.client.namespace}{path}, {which}",
-        command_note=APP_NOTE,
     )
 
 

@@ -161,7 +161,7 @@ def _periodic_samples(namespace: Namespace, now: float) -> Iterator[_Sample]:
 
     for path, state in entries[:NAMES_MAX]:
         schedule = path.removeprefix(namespace.path).removeprefix("/celery/beat/")
-        entry = text_of(state.entry.name)
+        entry = text_of(state.entry.shown_name)
         last_success = state.runs.success.at if state.runs.success else None
         yield "periodic_last_success_timestamp_seconds", last_success, schedule, entry
 

@@ -17,13 +17,14 @@ from zoneinfo import ZoneInfo
 from starlette.routing import Route
 
 from coord_celery.cluster import paths
+from coord_celery.watching.monitoring.arguments import ALIAS, shown_detail, shown_error, shown_key
 from coord_celery.watching.monitoring.checks.calls import misrouted_call_of
 from coord_celery.watching.monitoring.checks.deaths import reported_losses
-from coord_celery.watching.monitoring.history import TIMELINE_MAX, FullEvent, History, TaskRecord
+from coord_celery.watching.monitoring.history import RECEIVED, TIMELINE_MAX, FullEvent, History, TaskRecord
 from coord_celery.watching.monitoring.limits import LimitState
 from coord_celery.watching.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.watching.monitoring.namespace import Namespace
-from coord_celery.watching.monitoring.problem import Kind, Problem, without_repeated_advice
+from coord_celery.watching.monitoring.problem import APP_NOTE, Kind, Problem, with_app, without_repeated_advice
 from coord_celery.watching.monitoring.projects import Projects, find_projects
 from coord_celery.watching.monitoring.snapshot import Worker
 from coord_celery.watching.monitoring.states import RECENT_S
@@ -42,12 +43,11 @@ from coord_core.text import parse_duration, show_duration
 _TASK_ROWS = 100
 _ENTRY_ROWS = 200
 _ROWS = 20
+_KEYED_LIMITS_MAX = 3_000
 #: Number of points in a chart.
 _CHART_POINTS = 48
 #: How long a page waits for the history while the console reads many events, in seconds.
 _HISTORY_TIMEOUT_S = 0.5
-#: The console does not know the module of an app, so the commands that it offers for copying have no `-A`.
-APP_NOTE = "Set `CELERY_APP` to the module of your app, or add your usual `-A` after `celery`."
 
 #: The values of `TaskInfo.shown_state`, in the order in which pages list them.
 _STATES = tuple(dict.fromkeys(map(str, (State.RUNNING, State.WAITING, State.QUEUED, SCHEDULED, *State))))
@@ -76,7 +76,20 @@ def link_to(visit: Visit, problem: Problem) -> str:
 
 def shared_context(overview: Overview) -> dict[str, Any]:
     """Return the variables that all templates get."""
-    return {"overview": overview, "partial": overview.partial_states, "states": _STATES, "now": time.time(), "app_note": APP_NOTE}
+    return {
+        "overview": overview,
+        "partial": overview.partial_states,
+        "states": _STATES,
+        "now": time.time(),
+        "command_for": command_for,
+        "shown_detail": shown_detail,
+    }
+
+
+def command_for(command: str, namespaces: Sequence[Namespace]) -> tuple[str, str]:
+    """Return a command that starts with `celery -A APP` as it works for the app of these namespaces, and what else it needs."""
+    module = namespaces[0].module if len(namespaces) == 1 else ""
+    return with_app(command, module), "" if module else f"{APP_NOTE}."
 
 
 class TaskPages:
@@ -84,6 +97,8 @@ class TaskPages:
 
     def __init__(self) -> None:
         self._monitor = Monitor()
+        #: The paths of the limits with keys that pages have read: in the cluster, for the console, and for their apps.
+        self.keyed_limits = set[str]()
         views = {"tasks": self.tasks, "task": self.task, "kind": self.kind, "workers": self.workers, "beat": self.beat}
         self.routes = [Route(f"/work/{name}", page(view)) for name, view in views.items()]
 
@@ -92,9 +107,13 @@ class TaskPages:
         projects = await ask_projects(visit, usable_s=10.0, first_s=first_s)
         if topic:
             projects = replace(projects, topics=(*projects.topics, topic))
-        return await visit.ask(
+        overview = await visit.ask(
             ("celery", topic), lambda client: self._monitor.read(client, projects, _HISTORY_TIMEOUT_S), first_s=first_s
         )
+        for namespace in overview.namespaces:
+            for path in namespace.keyed_limits[: max(0, _KEYED_LIMITS_MAX - len(self.keyed_limits))]:
+                self.keyed_limits |= {visit.client.namespace + path, path, path.removeprefix(namespace.path)}
+        return overview
 
     async def tasks(self, visit: Visit) -> Page:
         """List and search tasks."""
@@ -144,11 +163,14 @@ class TaskPages:
         parents = (event.parent_id for event in events if event.parent_id not in (None, task.id))
         results = (str(event.result) for event in reversed(events) if event.type == "task-succeeded")
         failures = (event for event in reversed(events) if event.traceback and not event.coord.comes_again)
+        arrivals = (event for event in events if event.type == RECEIVED)
         steps = namespace.steps.get(task.id, ())
         context = {
             "task": task,
             "record": record,
-            "timeline": timeline_of(events, namespace.path),
+            "timeline": timeline_of(events, namespace.path, shows_arguments=visit.shows_arguments),
+            "shown_error": shown_error,
+            "arrival": next(arrivals, None),
             "is_cut": len(record.offsets) >= TIMELINE_MAX,
             "has_history": bool(namespace.histories),
             "parent": next(parents, ""),
@@ -192,6 +214,7 @@ class TaskPages:
             "runs": overview.runs.get(kind),
             "limits": _limits_of(name, tasks, namespace),
             "rows": _ROWS,
+            "shown_key": shown_key,
             "keys": keys[:_ROWS],
             "keys_total": len(keys),
             "exceptions": _failures_by_exception(tasks),
@@ -307,13 +330,13 @@ def _limits_of(name: str, tasks: Sequence[TaskInfo], namespace: Namespace) -> li
 def _summaries_by_key(tasks: Sequence[TaskInfo]) -> list[tuple[str, Summary]]:
     """Return a summary for each key: first the keys with the most pending tasks, then the slowest."""
     tasks_by_key = grouped(tasks, attrgetter("key"))
-    summaries = [(key, Summary.of(group)) for key, group in tasks_by_key.items() if key]
+    summaries = [(group[0].shown_key, Summary.of(group)) for key, group in tasks_by_key.items() if key]
     return sorted(summaries, key=lambda row: (-row[1].pending, -_median_latency_s(row[1]), row[0]))
 
 
 def _failures_by_exception(tasks: Sequence[TaskInfo]) -> list[tuple[str, list[TaskInfo]]]:
     failed = [task for task in tasks if task.state is State.FAILED]
-    groups = grouped(failed, lambda task: task.exception.partition("(")[0] or task.detail)
+    groups = grouped(failed, lambda task: task.shown_error.partition("(")[0] or task.detail)
     return list(groups.items())
 
 
@@ -329,7 +352,8 @@ def _select_tasks(overview: Overview, given: Mapping[str, str]) -> Sequence[Task
     if given["name"]:
         tasks = [task for task in tasks if task.name == given["name"]]
 
-    filters = {"namespace": given["project"], "key": given["key"], "worker": given["worker"]}
+    key_field = "shown_key" if ALIAS.fullmatch(given["key"]) else "key"
+    filters = {"namespace": given["project"], "worker": given["worker"], key_field: given["key"]}
     for field, wanted in filters.items():
         if wanted:
             tasks = [task for task in tasks if getattr(task, field) == wanted]

@@ -9,9 +9,11 @@ from pathlib import Path
 from prometheus_client.core import Metric
 
 from coord_celery.cluster import paths
+from coord_celery.events.details import DUPLICATE, IGNORED, LOGGED, PARKED
 from coord_celery.watching.console.metrics import metrics_of
 from coord_celery.watching.console.pages import TaskPages, ask_projects, link_to, shared_context
 from coord_celery.watching.console.repairs import Repairs, button_for
+from coord_celery.watching.monitoring.arguments import ALIAS, shown_key, without_keys
 from coord_celery.watching.monitoring.checks.waits import gate_text
 from coord_celery.watching.monitoring.monitor import Overview, matching
 from coord_celery.watching.monitoring.namespace import Namespace
@@ -23,6 +25,7 @@ from coord_core.console.plugins import Button, Home, LockNotes, Match, Matches, 
 from coord_core.console.visit import Visit
 
 _LOT_PATTERN = re.compile(r"(.*)/celery/apps/[^/]+/(?:waiting|refused|waiting-[0-9a-f]{12})")
+_ALIAS_IN_PATH = re.compile(f"(?<=/){ALIAS.pattern}")
 #: Maximum numbers of rows: in the table of task types and in the other tables on the "Work" page, and in search results.
 _KIND_ROWS = 200
 _ROWS = 15
@@ -30,8 +33,9 @@ _SEARCH_ROWS = 20
 #: Maximum number of rows in each table of the first page.  Those with a problem come first.
 _HOME_ROWS = 10
 _MENU = (MenuItem("/work", "Tasks"), MenuItem("/work/workers", "Workers"), MenuItem("/work/beat", "Schedules"))
-#: The fields of a task's event that have its arguments, or can quote them.
-_FIELDS_WITH_ARGUMENTS = ("args", "kwargs", "result", "exception", "traceback")
+#: The fields of a task's event, and of the plugin's part of it, that have its arguments or can quote them.
+_FIELDS_WITH_ARGUMENTS = ("args", "kwargs", "result", "exception", "traceback", "text")
+_DETAILS_WITH_ARGUMENTS = ("key", "waits_for", "entry", "reason")
 #: How long a page about locks waits for the list of tasks, in seconds.
 _LINKS_TIMEOUT_S = 0.5
 
@@ -54,8 +58,27 @@ class CeleryPlugin(Plugin):
         if resource is None:
             return ""
         if resource.key:
-            return f"Celery task {resource.task}, key {resource.key}"
+            return f"Celery task {resource.task}, key {shown_key(resource.key)}"
         return f"Celery task {resource.task}"
+
+    def with_aliases(self, text: str) -> str:
+        if "/" not in text:
+            return text
+        return without_keys(text, self._pages.keyed_limits)
+
+    async def name_of(self, visit: Visit, alias: str) -> str:
+        found = _ALIAS_IN_PATH.search(alias)
+        if found is None:
+            return alias
+        before, after = alias[: found.start()], alias[found.end() :]
+        for namespace in (await self._pages.overview(visit)).namespaces:
+            for key in _keys_in_paths(namespace):
+                name = before + key + after
+                if self.with_aliases(name) == alias:
+                    return name
+        if paths.resource_at(alias) is None and before.removesuffix("/") not in self._pages.keyed_limits:
+            return alias  # another program's name
+        raise errors.NotFound("No call that the console knows has this key any more")
 
     def owns_lot(self, lot: str) -> bool:
         return _LOT_PATTERN.fullmatch(lot) is not None
@@ -84,7 +107,9 @@ class CeleryPlugin(Plugin):
         if not _is_task_event(event):
             return payload
         shown = {name: value for name, value in event.items() if name not in _FIELDS_WITH_ARGUMENTS}
-        if len(shown) == len(event):
+        if isinstance(details := event.get("coord"), dict):
+            shown["coord"] = {name: value for name, value in details.items() if name not in _DETAILS_WITH_ARGUMENTS}
+        if shown == event:
             return payload
         return json.dumps(shown, separators=(",", ":")).encode()
 
@@ -128,7 +153,7 @@ class CeleryPlugin(Plugin):
         gates = []
         for namespace in overview.namespaces:
             for gate, count, tasks in namespace.waiting_by_gate():
-                gates.append((namespace, gate, count, tasks, gate_text(gate.path, namespace.path)))
+                gates.append((namespace, gate, count, tasks, gate_text(gate.path, namespace.path, namespace.keyed_limits)))
 
         context = {
             **shared_context(overview),
@@ -216,7 +241,10 @@ class CeleryPlugin(Plugin):
 def _is_task_event(event: object) -> bool:
     if not isinstance(event, dict):
         return False
-    return "uuid" in event and str(event.get("type")).startswith("task-")
+    kind = str(event.get("type"))
+    if kind.startswith("task-"):
+        return "uuid" in event
+    return kind in (PARKED, IGNORED, DUPLICATE, LOGGED)
 
 
 def _find_names(overview: Overview, text: str) -> Matches:
@@ -228,13 +256,21 @@ def _find_names(overview: Overview, text: str) -> Matches:
         workers += [Match("worker", each.info.name, "/work/workers", {}) for each in namespace.snapshot.workers if each.info]
         for schedule in namespace.schedules:
             entries += [
-                Match("periodic task", each.name, "/work/beat", {"name": schedule.path}, each.rule) for each in schedule.entries
+                Match("periodic task", each.shown_name, "/work/beat", {"name": schedule.path}, each.rule)
+                for each in schedule.entries
             ]
 
     found = Matches()
     for matches in (kinds, workers, entries):
         found.add([match for match in matches if text.casefold() in match.name.casefold()])
     return found
+
+
+def _keys_in_paths(namespace: Namespace) -> set[str]:
+    """Return the keys of the known calls and limits, as paths have them."""
+    limit_keys = {row.key for limit in namespace.limits for row in limit.gates}
+    keys = {task.key for task in namespace.tasks} | limit_keys
+    return {paths.key_segment(key) for key in keys} | limit_keys
 
 
 def _title_of(path: str, label: str, overview: Overview) -> str:

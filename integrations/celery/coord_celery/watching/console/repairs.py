@@ -4,9 +4,11 @@ The console has neither the app nor its broker, so each of these only changes th
 role, asks for a confirmation and a reason, and writes the audit record.
 """
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from operator import attrgetter
 
 from starlette.routing import Route
 
@@ -14,7 +16,8 @@ from coord_celery.beat.due_times import DUPLICATE
 from coord_celery.beat.run_now import REQUEST_TTL_S
 from coord_celery.cluster import paths
 from coord_celery.watching.console.dismissal import propose_dismissal
-from coord_celery.watching.console.pages import APP_NOTE, TaskPages
+from coord_celery.watching.console.pages import TaskPages, command_for
+from coord_celery.watching.monitoring.arguments import entry_named, shown_entry, shown_key
 from coord_celery.watching.monitoring.checks.waits import gate_text, resume_command
 from coord_celery.watching.monitoring.limits import LimitState
 from coord_celery.watching.monitoring.periodic import EntryState
@@ -47,7 +50,19 @@ class Repairs:
         self._pages = pages
         proposals = {"pause": self._pause, "resume": self._resume, "free": _free_key, "run": self._run_now}
         proposals["dismiss"] = partial(propose_dismissal, pages)
-        self.routes: list[Route] = [operator_route(f"/work/{name}", propose) for name, propose in proposals.items()]
+        self.routes: list[Route] = [
+            operator_route(f"/work/{name}", partial(self._with_app, propose)) for name, propose in proposals.items()
+        ]
+
+    async def _with_app(self, propose: Callable[[Visit], Awaitable[Proposal]], visit: Visit) -> Proposal:
+        """Return a proposal whose command names the app to which its path belongs."""
+        proposal = await propose(visit)
+        if not proposal.command.startswith("celery "):
+            return proposal
+        namespaces = (await self._pages.overview(visit)).namespaces
+        above = sorted((each for each in namespaces if visit.given("name").startswith(f"{each.path}/")), key=attrgetter("path"))
+        command, note = command_for(proposal.command, above[-1:])
+        return replace(proposal, command=command, command_note=note)
 
     async def _pause(self, visit: Visit) -> Proposal:
         path = visit.given("name")
@@ -74,13 +89,12 @@ class Repairs:
                 "New calls wait in the cluster, unless their options say otherwise. They start when the pause ends, or you resume.",
             ),
             button="Pause the limit",
-            command=command_line("celery coord pause", limit.info.name, next(iter(_DURATIONS))),
+            command=command_line("celery -A APP coord pause", limit.info.name, next(iter(_DURATIONS))),
             back=visit.link("/"),
             act=act,
             request="Pause",
             about=visit.client.namespace + path,
             choices=(Choice("duration", "For", _DURATIONS),),
-            command_note=APP_NOTE,
         )
 
     async def _find_shared_limit(self, visit: Visit, path: str) -> LimitState:
@@ -109,7 +123,6 @@ class Repairs:
         else:
             effect = "The pause ends."
             request = "Pause"
-        command_note = APP_NOTE if limit.info.is_shared else "This is a line of Python."
 
         return Proposal(
             question=f"Resume {gate_text(path, namespace)}?",
@@ -118,12 +131,11 @@ class Repairs:
                 f"{plural(waiting, 'task waits', 'tasks wait')} for it. Tasks start as fast as their limits allow.",
             ),
             button="Resume",
-            command=resume_command(limit, gate, key, program="celery"),
+            command=resume_command(limit, key),
             back=visit.link("/"),
             act=act,
             request=request,
             about=f"{visit.client.namespace}{path}, resumed",
-            command_note=command_note,
         )
 
     async def _find_paused(self, visit: Visit, path: str) -> tuple[str, LimitState, Gate, str, int]:
@@ -136,44 +148,49 @@ class Repairs:
 
     async def _run_now(self, visit: Visit) -> Proposal:
         path = visit.given("name")
-        name = visit.given("entry")
+        name = await self._entry_name(visit, path)
         await find_entry(visit.client, path, name)
+        shown = shown_entry(name)
         state = await self._find_state(visit, path, name)
         refusal = ""
         if state.is_under_way:
-            refusal = f"A run of {name} is under way, so the console starts no other one. The command below does so anyway."
+            refusal = f"A run of {shown} is under way, so the console starts no other one. The command below does so anyway."
 
         async def act(_choices: Mapping[str, str], _reason: str) -> str:
             entry = await run_now(visit.client, path, name, known_request=state.entry.request, timeout_s=RUN_TIMEOUT_S)
             if entry.unsent == DUPLICATE:
-                return f"Nothing was sent for {name}: a task with its key is queued or running already."
+                return f"Nothing was sent for {shown}: a task with its key is queued or running already."
             if entry.unsent:
                 raise errors.Unavailable(f"The beat could not send the task ({entry.unsent}): see its log")
-            return f"The beat has published {name}."
+            return f"The beat has published {shown}."
 
         return Proposal(
-            question=f"Run {name} now?",
+            question=f"Run {shown} now?",
             consequences=(
                 "The leading beat publishes its task once more. Its next due time stays the same.",
                 "If a singleton task with the same key is queued or running, nothing is sent.",
             ),
             button="Run it now",
-            command=command_line("celery coord beat run", name),
+            command=command_line("celery -A APP coord beat run", shown),
             back=visit.link("/work/beat", name=path),
             act=act,
             request="RunNow",
-            about=f"{visit.client.namespace}{path}, entry {name}",
-            command_note=APP_NOTE,
+            about=f"{visit.client.namespace}{path}, entry {shown}",
             refusal=refusal,
-            waits_for=f"the beat to publish {name}",
+            waits_for=f"the beat to publish {shown}",
         )
+
+    async def _entry_name(self, visit: Visit, path: str) -> str:
+        namespaces = (await self._pages.overview(visit)).namespaces
+        names = [state.entry.name for namespace in namespaces for state in namespace.entries.get(path, ())]
+        return entry_named(visit.given("entry"), names)
 
     async def _find_state(self, visit: Visit, path: str, name: str) -> EntryState:
         for namespace in (await self._pages.overview(visit)).namespaces:
             for state in namespace.entries.get(path, ()):
                 if state.entry.name == name:
                     return state
-        raise errors.NotFound(f"The console has not read the entry {name} yet")
+        raise errors.NotFound(f"The console has not read the entry {shown_entry(name)} yet")
 
 
 async def _remove_limit_of_0(client: AsyncClient, path: str) -> bool:
@@ -226,8 +243,7 @@ async def _free_key(visit: Visit) -> Proposal:
                 "A call that the cluster keeps does not run, and a worker marks it as revoked. One that its caller has sent to "
                 "the broker still runs, unless its message is lost.",
             )
-        command = command_line("celery coord queue clear", resource.task, resource.key or "*")
-        command_note = APP_NOTE
+        command = command_line("celery -A APP coord queue clear", resource.task, shown_key(resource.key) or "*")
         button = "Free the key"
         request = "ValueSet"
     else:
@@ -238,7 +254,6 @@ async def _free_key(visit: Visit) -> Proposal:
             "may then run beside the next one.",
         )
         command = visit.command("coord locks break", path, options={"--token": holder.token, "--reason": COMMAND_REASON})
-        command_note = ""
         button = "Stop the task and free the key"
         request = "LockBreak"
 
@@ -251,6 +266,5 @@ async def _free_key(visit: Visit) -> Proposal:
         act=act,
         request=request,
         about=f"{client.namespace}{path}, task {task_id}",
-        command_note=command_note,
         waits_for=f"the task {task_id} to stop, or for its lease to end. It has the key until then" if holder else "",
     )

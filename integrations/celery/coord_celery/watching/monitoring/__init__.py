@@ -18,6 +18,7 @@
     timeline.py     the events of one task as sentences
     namespace.py    all of that for one namespace
     statistics.py   numbers of tasks, their durations and waiting times
+    arguments.py    takes the arguments of calls out of keys, exceptions and names of entries
     problem.py      the record for a reason why tasks do not run
     checks/         the checks of tasks: calls, failures, keys, repeats, waits, workers, deaths, and the load behind a backlog
     changes.py      what has changed: configuration, workers and log messages

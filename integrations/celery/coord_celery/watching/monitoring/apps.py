@@ -185,7 +185,7 @@ def check_queues(app: App, namespace: str, *, is_starving: bool) -> Iterator[Pro
 
 def _no_worker_problem(queue: Queue, app: App, namespace: str) -> Problem:
     statement = f"The queue {queue.name} has no worker"
-    to_do = f"Start one: `{command_line('celery -A APP worker -Q', queue.name)}`"
+    to_do = f"Start one: `{command_line('celery -A APP worker', options={'-Q': queue.name})}`"
 
     # The queue has no active worker, so a worker that still lists it is shutting down.
     for worker in app.workers:
@@ -231,7 +231,8 @@ def _backlog_problem(queue: Queue, report: QueueReport, app: App, namespace: str
     unused_workers = (worker.name for worker in app.active if not worker.queues)
     if unused := next(unused_workers, None):
         statement += f". {unused} consumes no queue"
-        to_do = f"Give it this one: `{command_line('celery -A APP control add_consumer', queue.name, '-d', unused)}`. {to_do}"
+        command = command_line("celery -A APP control add_consumer", queue.name, options={"-d": unused})
+        to_do = f"Give it this one: `{command}`. {to_do}"
 
     level = _backlog_level(queue, report, is_urgent=is_urgent)
     return Problem(level, Kind.BACKLOG, statement, to_do, namespace, about="workers", subject=queue.name)

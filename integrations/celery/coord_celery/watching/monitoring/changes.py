@@ -32,6 +32,8 @@ class Change:
     text: str
     #: For a log message that goes on: where to find it.
     advice: str = ""
+    #: For a message that a task has logged: its text, which can have the task's arguments.
+    excerpt: str = ""
 
 
 def changes_of(namespace: Namespace) -> list[Change]:
@@ -163,10 +165,13 @@ def _new_log_messages(history: History, namespace: Namespace) -> Iterator[Change
         if burst.first < recorded_since + silence_s:
             continue  # it may always have been logged
 
-        origin = source.name or "A worker"
         severity = "errors" if source.is_error else "warnings"
-        text = f"{origin} has begun to log {severity} like {quoted(burst.text)}"
+        text = f"A worker has begun to log {severity} like {quoted(burst.text)}"
+        excerpt = ""
+        if source.name:
+            text = f"{source.name} has begun to log {severity} in {quoted(source.place.partition(' ')[0])}"
+            excerpt = burst.text
         advice = ""
         if burst.last > time.time() - silence_s:
             advice = f"The logger {quoted(source.logger)} has had {burst.number:,} of them, the last on {burst.host}"
-        yield Change(burst.first, namespace.path, task=source.name, text=text, advice=advice)
+        yield Change(burst.first, namespace.path, task=source.name, text=text, advice=advice, excerpt=excerpt)

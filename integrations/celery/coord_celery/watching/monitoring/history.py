@@ -3,7 +3,7 @@
 It has what lists and statistics need.  The full events of one task, with its result and traceback, are read again by their offsets.
 Every client that may use the topic can publish events, so all fields are validated and truncated.
 
-Rule: the arguments of a call are never read, because any of them can be a secret.  Its key identifies the call.
+Rule: the index does not have the arguments of a call, because any of them can be a secret.  Only its full events have them.
 """
 
 import asyncio
@@ -20,6 +20,7 @@ import msgspec
 from coord_celery.cluster.paths import WORKFLOW_TASK
 from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details
 from coord_celery.events.records import GAP, unregistered_name
+from coord_celery.watching.monitoring.arguments import shown_reason
 from coord_celery.watching.monitoring.arrivals import Arrivals, Sent
 from coord_celery.watching.monitoring.logs import Logs
 from coord_celery.watching.monitoring.task_info import TaskInfo
@@ -90,6 +91,9 @@ class Event(msgspec.Struct, gc=False):
 class FullEvent(Event, gc=False):
     """An event with the additional fields that only the page of a task shows."""
 
+    #: As Celery writes them for people, or the call's `argsrepr` and `kwargsrepr`.
+    args: Any = None
+    kwargs: Any = None
     result: Any = None
     parent_id: str | None = None
     root_id: str | None = None
@@ -538,5 +542,5 @@ def _truncate_details(details: Details) -> Details:
         comes_again=details.comes_again,
         waits_for=details.waits_for[:_PATH_MAX],
         other=details.other[:_TEXT_MAX],
-        reason=details.reason[:_TEXT_MAX],
+        reason=shown_reason(details.reason[:_TEXT_MAX]),
     )

@@ -221,9 +221,12 @@ def matching(tasks: Sequence[TaskInfo], text: str) -> Sequence[TaskInfo]:
     if not words:
         return tasks
 
+    has_alias = any(word.startswith("#") for word in words)  # aliases are too slow to make for each search
     matches = []
     for task in tasks:
         task_text = _text_of(task)
+        if has_alias:
+            task_text += f" {task.shown_key}"
         # Most tasks lack the first word, and testing it alone is faster than `all`.
         if words[0] in task_text and all(word in task_text for word in words):
             matches.append(task)

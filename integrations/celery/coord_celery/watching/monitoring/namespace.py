@@ -68,6 +68,17 @@ class Namespace:
         contents = (self.apps, self.schedules, self.histories, self.loading, self.tasks, self.snapshot.lots)
         return not any(contents)
 
+    @property
+    def module(self) -> str:
+        """What `-A` needs for its app; "" if that is not known, or if it has several apps."""
+        modules = {report.module for report in self.snapshot.reports.values()}
+        return modules.pop() if len(modules) == 1 else ""
+
+    @property
+    def keyed_limits(self) -> list[str]:
+        """The path of each `Limit` that has keys."""
+        return [self.path + limit.info.path for limit in self.limits if limit.info.is_shared and limit.info.has_keys]
+
     def describe_caller(self, name: str) -> str:
         """Return " by …" with the latest caller of a kind of task; "" if that is not known."""
         for history in self.histories.values():

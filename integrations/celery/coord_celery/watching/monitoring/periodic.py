@@ -21,12 +21,23 @@ from coord_celery.beat.due_times import DUPLICATE
 from coord_celery.beat.election import RESTART_S
 from coord_celery.cluster.paths import WORKFLOW_TASK
 from coord_celery.config.project import Project
-from coord_celery.watching.monitoring.problem import LATE_S, Kind, Level, Problem, Repair, ago, explain_error, first_names, quoted
+from coord_celery.watching.monitoring.problem import (
+    LATE_S,
+    Kind,
+    Level,
+    Problem,
+    Repair,
+    ago,
+    explain_error,
+    first_names,
+    quoted,
+    quoted_detail,
+)
 from coord_celery.watching.monitoring.schedules import Entry, Schedule
 from coord_celery.watching.monitoring.snapshot import Snapshot
 from coord_celery.watching.reports.outcomes import Outcome, Run, Runs, entry_key, kind_key, shard_path
 from coord_celery.worker.membership import BUSY
-from coord_core.text import plural, show_duration
+from coord_core.text import command_line, plural, show_duration
 
 #: An entry that has never succeeded may take this many seconds, unless it is due again earlier.
 FIRST_RUN_S = 3600.0
@@ -70,10 +81,10 @@ _INACTIVE = {
         "periodic tasks have left the schedule",
         "check `beat_schedule`, and the beat's log for a refused entry",
     ),
-    "disabled": ("periodic task is disabled", "periodic tasks are disabled", "run `celery -A APP coord beat enable NAME`"),
+    "disabled": ("periodic task is disabled", "periodic tasks are disabled", "run {enable}"),
 }
 
-_IF_LOST = "If its message is lost, run `celery -A APP coord beat run NAME`"
+_IF_LOST = "If its message is lost, run {run}"
 _ADVICE = {
     _OUTCOME_TEXTS[Outcome.RETRIED]: _IF_LOST,
     _OUTCOME_TEXTS[Outcome.WAITING]: _IF_LOST,
@@ -405,7 +416,7 @@ def _check_beat(
         to_do = "Start one: `celery -A APP beat -S coord`"
 
     if overdue:
-        to_do = f"{overdue[0].name} was due {ago(overdue[0].next or 0)} ago. {to_do}"
+        to_do = f"{overdue[0].shown_name} was due {ago(overdue[0].next or 0)} ago. {to_do}"
     yield Problem(level, Kind.NO_BEAT, statement, to_do, namespace, about="schedule", subject=schedule.path)
 
 
@@ -432,11 +443,16 @@ def _check_inactive_entries(schedule: Schedule, states: Sequence[EntryState], na
     """Report removed, refused and disabled entries as a notice.  `REMOVAL_REPORTED_S` says for how long."""
     for reason, (one, many, advice) in _INACTIVE.items():
         entries = [state.entry for state in states if state.entry.inactive == reason]
-        names = [entry.name for entry in entries if _has_just_left(entry)]
+        names = [entry.shown_name for entry in entries if _has_just_left(entry)]
         if names:
             statement = f"{plural(len(names), one, many)}: {first_names(names)}"
-            to_do = f"If that is not meant, {advice}. The notice ends by itself"
+            remedy = advice.format(enable=_beat_command("enable", names[0]))
+            to_do = f"If that is not meant, {remedy}. The notice ends by itself"
             yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, about="schedule", subject=schedule.path)
+
+
+def _beat_command(verb: str, name: str) -> str:
+    return f"`{command_line(f'celery -A APP coord beat {verb}', name)}`"
 
 
 def _has_just_left(entry: Entry) -> bool:
@@ -455,7 +471,7 @@ def _check_changed_entries(schedule: Schedule, active: Sequence[EntryState], nam
 
         wait_s = entry.next - now
         if entry.changed_at > now - REMOVAL_REPORTED_S and wait_s > LATE_S:
-            statement = f"The schedule of {entry.name} has changed from {quoted(entry.former)} to {quoted(entry.text)}"
+            statement = f"The schedule of {entry.shown_name} has changed from {quoted(entry.former)} to {quoted(entry.text)}"
             to_do = f"That was {ago(entry.changed_at)} ago. It is due in {show_duration(round(wait_s))}. The notice ends by itself"
             yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, about="schedule", subject=schedule.path)
 
@@ -465,7 +481,7 @@ def _check_second_beat(schedule: Schedule, active: Sequence[EntryState], snapsho
 
     That beat is noticed only if it marks its messages, as django-celery-beat and Celery's beat do.
     """
-    names = [state.entry.name for state in active if _has_second_beat(state, snapshot)]
+    names = [state.entry.shown_name for state in active if _has_second_beat(state, snapshot)]
     if names:
         statement = f"A second beat, which is not coord's, also publishes {first_names(names)}"
         to_do = "So these tasks can run twice. Stop it, or start it with `-S coord`. It may be a worker with `--beat`"
@@ -493,7 +509,7 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
         to_do += f", and usually takes up to {show_duration(max(1.0, state.runs.longest))}"
     detail = _detail_of(state)
     if detail:
-        to_do += f": {quoted(detail)}"
+        to_do += f": {quoted_detail(detail)}"
 
     failure = state.earlier_failure
     if state.cause == _FAILED:
@@ -502,9 +518,9 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
     elif failure is not None:
         meaning, advice = explain_error(failure.detail)
         description = f"{state.cause.removeprefix('it ')} after a failure{meaning}"
-        to_do += f". It failed {ago(failure.at)} ago: {quoted(failure.detail or failure.outcome)}"
+        to_do += f". It failed {ago(failure.at)} ago: {quoted_detail(failure.detail or failure.outcome)}"
     else:
-        advice = _ADVICE.get(state.cause, "")
+        advice = _ADVICE.get(state.cause, "").format(run=_beat_command("run", state.entry.shown_name))
         description = f"has not succeeded: {state.cause}"
     if advice:
         to_do += f". {advice}"
@@ -512,7 +528,7 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
     return Problem(
         level="warning",
         kind=Kind.MISSED_RUN,
-        statement=f"The periodic task {state.entry.name} {description}",
+        statement=f"The periodic task {state.entry.shown_name} {description}",
         to_do=to_do,
         namespace=snapshot.namespace,
         about="schedule",
@@ -549,4 +565,4 @@ def _repair_for(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Re
         return None
     if state.cause in (_DUPLICATE, _INTERNAL):  # another run would be dropped again, or would repeat the work
         return None
-    return Repair("run", schedule.path, state.entry.name)
+    return Repair("run", schedule.path, state.entry.shown_name)

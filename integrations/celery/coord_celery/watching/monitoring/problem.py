@@ -7,8 +7,9 @@ from enum import StrEnum
 from typing import Literal
 
 from coord_celery.pool.shared_state import StopCause
+from coord_celery.watching.monitoring.arguments import shown_detail
 from coord_celery.worker.stopped_tasks import REASONS, STOPPED_BY_COORD
-from coord_core.text import show_duration
+from coord_core.text import command_line, show_duration
 
 #: error: tasks cannot start until somebody acts.  warning: work has failed, is late, was lost or has run twice.
 #: notice: a healthy app has this, too, but it may explain a wait.
@@ -23,6 +24,10 @@ LONG_S = 300.0
 REPORTED_S = 3600.0
 #: A quoted text is cut off after this many characters.
 _QUOTED_MAX = 160
+
+#: How a command of Celery starts in a text.  `with_app` puts the app's module in.
+_CELERY = "celery -A APP"
+APP_NOTE = "Set `CELERY_APP` to the module of your app, or add your usual `-A` to the command"
 
 START_A_WORKER = "If one runs, its log says why it cannot reach coord. If not, start one: `celery -A APP worker`"
 
@@ -143,6 +148,20 @@ def without_repeated_advice(problems: Iterable[Problem]) -> Iterator[Problem]:
             yield problem
 
 
+def with_app(text: str, module: str) -> str:
+    """Return a text whose commands name the app's module.  If that is not known, they have no `-A`."""
+    program = command_line("celery", options={"-A": module}) if module else "celery"
+    return text.replace(_CELERY, program)
+
+
+def with_commands_for(problem: Problem, module: str) -> Problem:
+    """Return the problem with commands that work when they are copied."""
+    to_do = with_app(problem.to_do, module)
+    if not module and to_do != problem.to_do:
+        to_do = sentences(to_do, APP_NOTE)
+    return replace(problem, to_do=to_do, details=with_app(problem.details, module))
+
+
 def sentences(*texts: str) -> str:
     """Join the texts that are not empty, without the last full stop."""
     return ". ".join(filter(None, texts))
@@ -164,6 +183,11 @@ def quoted(text: str) -> str:
     if len(text) > _QUOTED_MAX:
         excerpt += "…"
     return f"`{excerpt}`"
+
+
+def quoted_detail(detail: str) -> str:
+    """Return a `Run.detail` as code, without the call's arguments."""
+    return quoted(shown_detail(detail))
 
 
 def explain_error(detail: str) -> tuple[str, str]:

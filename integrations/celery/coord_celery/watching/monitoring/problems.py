@@ -11,7 +11,17 @@ from coord_celery.watching.monitoring.changes import Change, with_changes
 from coord_celery.watching.monitoring.checks import backlogs, calls, deaths, failures, keys, repeats, waits, workers
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.periodic import EntryState, check_schedule
-from coord_celery.watching.monitoring.problem import LATE_S, LEVELS, START_A_WORKER, Kind, Problem, ago, first_names, sentences
+from coord_celery.watching.monitoring.problem import (
+    LATE_S,
+    LEVELS,
+    START_A_WORKER,
+    Kind,
+    Problem,
+    ago,
+    first_names,
+    sentences,
+    with_commands_for,
+)
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import PENDING
 from coord_core.text import command_line, plural
@@ -49,7 +59,8 @@ def problems_of(namespaces: Sequence[Namespace], changes: Sequence[Change]) -> l
         problems = list(_run_checks(namespace))
         problems = _worst(backlogs.with_causes(namespace, problems))
         own_changes = [change for change in changes if change.namespace == namespace.path]
-        all_problems += with_changes(namespace, problems, own_changes)
+        explained = with_changes(namespace, problems, own_changes)
+        all_problems += [with_commands_for(problem, namespace.module) for problem in explained]
     return _worst(all_problems)
 
 

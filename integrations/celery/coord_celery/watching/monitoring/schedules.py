@@ -19,6 +19,7 @@ from coord_celery.beat.rules import next_due_ms
 from coord_celery.beat.run_now import request_run, requests_in, requests_path
 from coord_celery.beat.sharded_map import Row, rows_in
 from coord_celery.beat.stored_progress import supersedes
+from coord_celery.watching.monitoring.arguments import shown_entry
 from coord_celery.watching.monitoring.snapshot import listed, values_at
 from coord_core import AsyncClient, errors
 from coord_core.protocol.base import Owner
@@ -58,6 +59,10 @@ class Entry:
     changed_at: float = 0
     #: Whether the beat has yet to publish a due time that it has taken, or a request to run now.
     is_publishing: bool = False
+
+    @property
+    def shown_name(self) -> str:
+        return shown_entry(self.name)
 
     @property
     def text(self) -> str:
@@ -149,7 +154,7 @@ async def run_now(
                         return entry
                 await asyncio.sleep(_POLL_INTERVAL_S)
     raise errors.OutcomeUnknown(
-        f"no beat has published {name} yet, but it may still run: check that the leading beat can reach the broker"
+        f"no beat has published {shown_entry(name)} yet, but it may still run: check that the leading beat can reach the broker"
     )
 
 
@@ -159,11 +164,11 @@ async def find_entry(client: AsyncClient, path: str, name: str) -> Entry:
     entries = schedules[path].entries if path in schedules else ()
     entry = next((entry for entry in entries if entry.name == name), None)
     if entry is None:
-        raise errors.NotFound(f"no beat has read an entry {name!r}")
+        raise errors.NotFound(f"no beat has read an entry {shown_entry(name)!r}")
     if entry.inactive:
-        raise errors.NotFound(f"the entry {name!r} is {entry.inactive}")
+        raise errors.NotFound(f"the entry {shown_entry(name)!r} is {entry.inactive}")
     if schedules[path].leader is None:
-        raise errors.NotFound("no beat runs: start one with `celery -A APP beat -S coord`")
+        raise errors.NotFound("no beat runs: start one with the option `-S coord`")
     return entry
 
 

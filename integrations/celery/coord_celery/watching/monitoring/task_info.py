@@ -5,6 +5,9 @@ from enum import StrEnum
 
 import msgspec
 
+from coord_celery.cluster.paths import WORKFLOW_TASK
+from coord_celery.watching.monitoring.arguments import shown_entry, shown_error, shown_key
+
 
 class State(StrEnum):
     RUNNING = "running"
@@ -66,6 +69,19 @@ class TaskInfo(msgspec.Struct, gc=False):
     @property
     def is_due_with_duplicates(self) -> bool:
         return bool(self.duplicates) and self.due < time.time()
+
+    @property
+    def shown_key(self) -> str:
+        """The key as lists show it.  That of a workflow is its name."""
+        return self.key if self.name == WORKFLOW_TASK else shown_key(self.key)
+
+    @property
+    def shown_error(self) -> str:
+        return shown_error(self.exception)
+
+    @property
+    def shown_entry(self) -> str:
+        return shown_entry(self.entry)
 
     @property
     def shown_state(self) -> str:

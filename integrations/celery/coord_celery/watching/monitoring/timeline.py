@@ -3,7 +3,10 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from coord_celery.events.details import DUPLICATE, IGNORED, PARKED
+from coord_celery.watching.monitoring.arguments import shown_entry, shown_error, shown_reason
 from coord_celery.watching.monitoring.history import RECEIVED, STARTED, FullEvent
 from coord_core.text import plural
 
@@ -26,8 +29,10 @@ class Step:
     other: str = ""
 
 
-def timeline_of(events: Sequence[FullEvent], namespace: str) -> list[Step]:
+def timeline_of(events: Sequence[FullEvent], namespace: str, *, shows_arguments: bool = False) -> list[Step]:
     """Return the timeline of a task.  `events` must be ordered by time."""
+    if not shows_arguments:
+        events = [_without_arguments(event) for event in events]
     arrivals = [event for event in events if event.type == RECEIVED]
     steps = _publish_steps(arrivals)
 
@@ -42,6 +47,17 @@ def timeline_of(events: Sequence[FullEvent], namespace: str) -> list[Step]:
         text = _describe_event(event)[:_TEXT_MAX]
         steps.append(Step(_time_of(event, arrivals), text, where=event.hostname, path=path, other=other))
     return sorted(steps, key=lambda step: step.when)
+
+
+def _without_arguments(event: FullEvent) -> FullEvent:
+    details = replace(event.coord, entry=shown_entry(event.coord.entry), reason=shown_reason(event.coord.reason))
+    if _is_replaced(event):
+        return replace(event, coord=details)
+    return replace(event, coord=details, exception=shown_error(event.exception or ""))
+
+
+def _is_replaced(event: FullEvent) -> bool:
+    return event.type == IGNORED and "Replaced by" in (event.exception or "")
 
 
 def _publish_steps(arrivals: Sequence[FullEvent]) -> list[Step]:
@@ -87,7 +103,7 @@ def _describe_event(event: FullEvent) -> str:
         return f"Skipped: {details.reason}" if details.reason else "Took over the result of another task"
 
     exception = event.exception or ""
-    if event.type == IGNORED and "Replaced by" in exception:
+    if _is_replaced(event):
         return "Published the tasks that go on with its work"
     if event.type == IGNORED and details.not_run:
         reason = details.reason or event.exception

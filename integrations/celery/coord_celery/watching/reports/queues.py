@@ -11,6 +11,7 @@ from contextlib import closing
 from itertools import pairwise
 from typing import Any
 
+import click
 import msgspec
 from celery import Celery
 from msgspec.structs import replace
@@ -105,6 +106,8 @@ class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
     server: ServerReport = ServerReport()
     #: The queues for which the broker does not take the dispatcher's tasks; at most `QUEUES_MAX`.
     down_queues: tuple[str, ...] = ()
+    #: The worker's option `-A`, for the commands that pages offer; "" if it had none.
+    module: str = ""
 
     def last_empty(self, queue: QueueReport) -> float:
         """Return when one of the queues was last known to be empty."""
@@ -125,6 +128,13 @@ def report_path(app_name: str | None) -> str:
     return app_path(app_name, "report")
 
 
+def given_module() -> str:
+    """Return the option `-A` of the `celery` command that this thread runs; "" if there is none."""
+    context = click.get_current_context(silent=True)
+    module = None if context is None else context.find_root().params.get("app")
+    return module if isinstance(module, str) else ""
+
+
 class QueueMeter:
     """Measures the queues of an app.  It connects at the first use, and again after an error."""
 
@@ -135,7 +145,7 @@ class QueueMeter:
     def measure(self, former: AppReport | None, workers: Sequence[WorkerInfo]) -> AppReport:
         """Return the report that follows `former`.  `workers`: those of the app."""
         now = round(time.time(), 1)
-        report = AppReport(since=now, at=now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
+        report = AppReport(since=now, at=now, module=self._app.coord_module, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
         report = replace(report, endless_debounces=tuple(_endless_debounces_of(self._app))[:LIMITS_MAX])
         known = {}
         if former is not None:

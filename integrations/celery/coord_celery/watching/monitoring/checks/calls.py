@@ -187,7 +187,8 @@ def _check_misrouted_calls(namespace: Namespace, unreserved_counts: Counter[Sent
     for queue, batches in grouped(call_counts, attrgetter("queue")).items():
         names, source = _describe_calls(batches, call_counts)
         statement = f"Calls of {names} were sent to the queue {queue}, which no worker with the plugin consumes"
-        to_do = f"{source}. Check the queue's name, or start a worker: `{command_line('celery -A APP worker -Q', queue)}`"
+        command = command_line("celery -A APP worker", options={"-Q": queue})
+        to_do = f"{source}. Check the queue's name, or start a worker: `{command}`"
         if holder := key_holders.get(queue):
             to_do += f". These calls keep their keys. If the name was wrong, clear each key, as in {clear_command(holder)}"
 
@@ -238,7 +239,7 @@ def _is_misrouted(call: Sent, namespace: Namespace) -> bool:
 
 def clear_command(task: TaskInfo) -> str:
     """Return the command that frees the key of a queued task."""
-    return f"`{command_line('celery -A APP coord queue clear', task.name, task.key or '*')}`"
+    return f"`{command_line('celery -A APP coord queue clear', task.name, task.shown_key or '*')}`"
 
 
 def _count_late_calls(history: History, namespace: Namespace) -> Counter[Sent]:

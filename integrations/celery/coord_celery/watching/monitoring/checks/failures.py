@@ -5,9 +5,10 @@ from collections.abc import Iterator, Mapping
 from operator import attrgetter
 
 from coord_celery.cluster.paths import WORKFLOW_TASK
+from coord_celery.watching.monitoring.arguments import shown_error, shown_key
 from coord_celery.watching.monitoring.history import TaskRecord
 from coord_celery.watching.monitoring.namespace import Namespace
-from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, ago, explain_error, quoted
+from coord_celery.watching.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, ago, explain_error, quoted, quoted_detail
 from coord_celery.watching.monitoring.states import RECENT_S
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import PENDING, State
@@ -33,7 +34,7 @@ POLLS = 100
 _NOT_RUN: Mapping[str, tuple[str, str]] = {
     Outcome.REVOKED: (
         "were revoked",
-        "Find what calls `revoke` or `celery coord purge`. Workers also drop a new call that has the id of a revoked one",
+        "Find what calls `revoke`, or the plugin's command `purge`. Workers also drop a new call that has the id of a revoked one",
     ),
     Outcome.SKIPPED: ("were skipped", "Its options say to skip a call whose lock or limit is not free"),
     Outcome.RETRIED: ("ended with a retry", "Each retry repeats what the task has done before the error"),
@@ -114,7 +115,7 @@ def _failing_backend(failures: Mapping[str, Run], namespace: Namespace) -> Probl
         statement += f" and {plural(len(failures) - 1, 'other task')}"
 
     to_do = (
-        f"{quoted(last.detail)}, {ago(last.at)} ago. The error came from outside the task's code, which may have done its "
+        f"{quoted_detail(last.detail)}, {ago(last.at)} ago. The error came from outside the task's code, which may have done its "
         "work. Check the result backend, the broker for the next step of a chain, and hooks such as `on_success`"
     )
     level = _level_of(namespace.snapshot.runs_by_kind[name], last)
@@ -129,13 +130,14 @@ def _level_of(runs: Runs, failure: Run) -> Level:
 
 
 def _describe_error(failure: Run, namespace: Namespace) -> str:
-    error = quoted(failure.detail)
+    error = quoted_detail(failure.detail)
     if failure.outcome == Outcome.EXPIRED:
         error = "It expired before a worker could start it"
 
     record = namespace.record_of(failure.task_id)
     if record and record.key:
-        return f"{error}, for the key {quoted(record.key)}"
+        key = record.key if record.name == WORKFLOW_TASK else shown_key(record.key)
+        return f"{error}, for the key {quoted(key)}"
     return error
 
 
@@ -222,7 +224,7 @@ def check_retries(namespace: Namespace) -> Iterator[Problem]:
         to_do = f"Up to retry {tasks[0].retries:,}"
         for task in tasks:
             if errors[task.id]:
-                to_do += f": {quoted(errors[task.id])}"
+                to_do += f": {quoted(shown_error(errors[task.id]))}"
                 break
         yield Problem("warning", Kind.RETRIES, statement, to_do, namespace.path, about="task", subject=tasks[0].id)
 
@@ -266,7 +268,7 @@ def _check_other_outcome(name: str, runs: Runs, last: Run, namespace: Namespace)
     if last.detail.startswith(f"WorkerLostError: {STOPPED_BY_COORD}"):
         _, to_do = explain_error(last.detail)
     if last.detail:
-        to_do = f"{quoted(last.detail)}. {to_do}"
+        to_do = f"{quoted_detail(last.detail)}. {to_do}"
 
     *earlier_streaks, streak = (outcomes.count(letter) for outcomes in runs.ends.split("s"))
     is_long_streak = streak >= max(FAILURES, 2 * max(earlier_streaks, default=0))

@@ -148,4 +148,4 @@ def terminate_command(task_id: str) -> str:
 
 
 def _describe_call(task: TaskInfo) -> str:
-    return f"{task.name} ({task.key})" if task.key else task.name
+    return f"{task.name} ({task.shown_key})" if task.key else task.name

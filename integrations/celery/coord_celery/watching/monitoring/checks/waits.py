@@ -1,21 +1,21 @@
 """Tasks that wait for a lock, a limit or a rate, in the cluster or at the broker."""
 
-import shlex
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import NamedTuple
 
 from coord_celery.cluster.paths import is_uuid, limit_of_rate, resource_at
+from coord_celery.watching.monitoring.arguments import shown_key, without_keys
 from coord_celery.watching.monitoring.limits import LimitState
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import LONG_S, Kind, Level, Problem, Repair, ago, quoted, sentences
 from coord_celery.watching.monitoring.snapshot import Gate
 from coord_celery.watching.monitoring.statistics import grouped
 from coord_celery.watching.monitoring.task_info import State, TaskInfo
-from coord_core.text import command_line, escaped_command, plural
+from coord_core.text import command_line, plural
 
 
 class _GateInUse(NamedTuple):
@@ -59,8 +59,10 @@ def check_waiting(namespace: Namespace) -> Iterator[Problem]:
 
 def _paused_limit(limit: LimitState, gate: Gate, key: str, namespace: Namespace) -> Problem:
     level: Level = "warning" if gate.is_stopped else "notice"
-    statement = f"The limit {gate_text(gate.path, namespace.path)} is {gate.obstacle}"
-    to_do = f"To end the pause now: `{resume_command(limit, gate, key)}`"
+    statement = f"The limit {gate_text(gate.path, namespace.path, namespace.keyed_limits)} is {gate.obstacle}"
+    to_do = "To end that, use the console's button Resume, or call `set_limit(None)` on its semaphore"
+    if command := resume_command(limit, key):
+        to_do = f"To end the pause now: `{command}`"
     repair = Repair("resume", gate.path)
     return Problem(level, Kind.LIMIT_PAUSED, statement, to_do, namespace.path, about="lock", subject=gate.path, repair=repair)
 
@@ -108,7 +110,7 @@ def _with_waiting_tasks(problem: Problem, gate: Gate, count: int, known_tasks: S
 
 
 def _explain_wait(gate: Gate, namespace: Namespace, *, declared_limit: int) -> _Explanation:
-    name = gate_text(gate.path, namespace.path)
+    name = gate_text(gate.path, namespace.path, namespace.keyed_limits)
     if gate.closed_until is not None:
         advice = "This is its cooldown, or its holder has died. It opens by itself"
         return _Explanation(f"The lock of {name} is {gate.obstacle}", advice, ends_by_itself=True)
@@ -124,7 +126,7 @@ def _explain_wait(gate: Gate, namespace: Namespace, *, declared_limit: int) -> _
     if not gate.is_read:
         return _Explanation(f"The lock or limit of {name} has a queue", "Its page shows its holders")
     if 0 < gate.limit < declared_limit:
-        advice = f"A holder has other code, or an operator has set it. To undo that: `{_reset_command(gate)}`"
+        advice = "A holder has other code, or an operator has set it. To undo that, call `set_limit(None)` on its semaphore"
         return _Explanation(f"The limit of {name} is {gate.limit:,}, although the code says {declared_limit:,}", advice)
     if _is_full(gate):
         return _explain_full_gate(gate, name, namespace)
@@ -188,7 +190,7 @@ def check_requeued_tasks(namespace: Namespace) -> Iterator[Problem]:
         statement = f"{plural(len(tasks), 'task')} of {name} cannot start yet"
 
         to_do = f"{quoted(reason)}. "
-        key, count = Counter(task.key for task in tasks).most_common(1)[0]
+        key, count = Counter(task.shown_key for task in tasks).most_common(1)[0]
         if key and count > 1:
             to_do += f"{count:,} of them have the key {key}. "
         if "rate_limit" in reason:
@@ -214,26 +216,20 @@ def check_refused_tasks(namespace: Namespace) -> Iterator[Problem]:
         yield Problem("warning", Kind.REFUSED, statement, to_do, namespace.path, about="lot", subject=lot.path)
 
 
-def gate_text(path: str, namespace: str) -> str:
-    """Return the display name of a lock or limit."""
+def gate_text(path: str, namespace: str, keyed_limits: Collection[str] = ()) -> str:
+    """Return the display name of a lock or limit, with the alias of its key.  `keyed_limits`: see `Namespace`."""
     resource = resource_at(path)
     if resource is None:
         limit_path = limit_of_rate(path) or path
-        return limit_path.removeprefix(namespace)
+        return without_keys(limit_path, keyed_limits).removeprefix(namespace)
     if resource.key:
-        return f"{resource.task} ({resource.key})"
+        return f"{resource.task} ({shown_key(resource.key)})"
     return resource.task
 
 
-def resume_command(limit: LimitState, gate: Gate, key: str, *, program: str = "celery -A APP") -> str:
-    """Return the command that ends a pause; for a task's own limit, the line of Python."""
+def resume_command(limit: LimitState, key: str) -> str:
+    """Return the command that ends a pause; "" for a task's own limit, which has none."""
     if not limit.info.is_shared:
-        return _reset_command(gate)
-    command = command_line(f"{program} coord resume", limit.info.name)
-    if key:
-        command += escaped_command(f" --key {shlex.quote(key)}")
-    return command
-
-
-def _reset_command(gate: Gate) -> str:
-    return f"client.semaphore({gate.path!r}, 1).set_limit(None)"
+        return ""
+    options = {"--key": shown_key(key)} if key else {}
+    return command_line("celery -A APP coord resume", limit.info.name, options=options)
