@@ -547,6 +547,7 @@ class Machine:
 
     def _stop_lease_renewal(self, session: Session) -> None:
         """Stop renewing a session's lease, so that it expires."""
+        self._locks.last_holders.dismissed(session.id, self._entry.time_ms)
         first = session.first
         if first is None or self._entry.version < VERSION_REVOCATIONS:
             self._entry.effects.dismissed.append(session.id)
@@ -604,8 +605,6 @@ class Machine:
     def _end_session(self, session: Session, answer: Failed, how: str) -> None:
         self._before_change(session.attachments.values())
         self._runs.before_session_end(session, how)
-        if self._end_cause(session) == "operator":
-            self._locks.last_holders.dismissed(session.id, self._entry.time_ms)
         self._detached_sessions.ended(session)
         self._session_cleanup.end(self._sessions.end(session), answer)
         self._entry.effects.closed.append(session.id)

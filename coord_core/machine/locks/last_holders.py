@@ -40,7 +40,7 @@ class LastHolders:
         #: Two generations of records, by path.  When `newer` is full, it replaces `older`, so a release needs no LRU bookkeeping.
         self.newer: dict[str, _Hold] = {}
         self.older: dict[str, _Hold] = {}
-        # When each of the last sessions that an operator has ended did end.
+        # The last sessions that an operator has ended, and when the request came.
         self._dismissed: dict[SessionId, int] = {}
 
     def add(self, claim: Claim, now_ms: int, how: str, broken: LockBroken | None = None) -> None:
@@ -50,8 +50,8 @@ class LastHolders:
             self.newer, self.older = {}, self.newer
 
     def dismissed(self, session: SessionId, now_ms: int) -> None:
-        """Record that a session ends now because of an operator."""
-        self._dismissed[session] = now_ms
+        """Record that an operator has asked for the end of a session.  Its processes may leave before it expires."""
+        self._dismissed.setdefault(session, now_ms)
         if len(self._dismissed) > LAST_HOLDERS_KEPT:
             del self._dismissed[next(iter(self._dismissed))]
 
