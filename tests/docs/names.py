@@ -26,6 +26,7 @@ ELSEWHERE = {
     "coord_celery_waiting_tasks",
     # faults of a benchmark, whose source has them in capitals
     "master_frozen",
+    "kill_early_ack",
     "master_stopped",
     "node_killed",
     # names of RabbitMQ's queues, commands and settings
