@@ -5,8 +5,11 @@ import asyncio
 import pytest
 
 import coord_core
-from coord_core.client.jobs import Jobs
+from coord_core.client.jobs import NO_OWNER, Jobs
+from coord_core.client.lost_runs import LostRuns
 from coord_core.machine import VERSION_MAX
+from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, Need
+from coord_core.protocol.lost_runs import Will
 from coord_core.protocol.messages import MACHINE_VERSION_MIN
 from coord_core.replica.health.state_hash_check import COMPARE_EVERY
 from tests.support.cluster.nodes import TIMEOUT_S, Nodes
@@ -130,3 +133,19 @@ def test_operation_without_a_registered_version_is_refused_without_harming_the_n
             assert [each.get("error") for each in careless.use(nodes.url())] == ["UnsupportedVersion", "UnsupportedVersion", None]
             count_past_a_comparison(nodes)
         nodes.wait_caught_up()
+
+
+@pytest.mark.slow
+def test_job_with_a_will_runs_on_a_node_of_the_last_release(tmp_path):
+    with Nodes(1, network="proxy") as nodes:
+        nodes.commands = {name: released(PREVIOUS_RELEASE_COMMIT, tmp_path / "old").node() for name in nodes.names}
+        nodes.start_all()
+        with coord_core.Client(nodes.url()) as client:
+            needs = Need(LOCK, "/l"), Need(PERMITS, "/s", 1, 2)
+            taken = Jobs(client).acquire(AcquireAll("/lot", "key", "id", NO_OWNER, needs, will=Will("/lost", "id")), "id")
+            Jobs(client).release(taken.parts, succeeded=True, done=("/done", 1), wait=True)
+            assert client.lock("/l").holder() is None
+            runs = LostRuns(client, "/lost")
+            for call in (runs.reported, runs.due, runs.dismiss_all):
+                with pytest.raises(coord_core.errors.UnsupportedVersion):
+                    call()

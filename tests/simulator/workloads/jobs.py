@@ -53,7 +53,7 @@ class JobWorker(ParkingWorker):
 
     def _create_task(self) -> None:
         """Send a few tasks of one key; sometimes pause all, or recheck them."""
-        key = self._rng.choice(list(NEEDS))
+        key = self._rng.choice([*NEEDS, "limit"])  # only its runs go on after the loss of their session
         for _ in range(self._rng.choice((1, 1, 1, 12))):
             name = f"{key} {self._shared_records.name(self._process)}"
             self._checks.made.add(name)
