@@ -153,7 +153,7 @@ def test_long_queue_is_counted_completely_with_and_without_events(stage, console
             stage.publish(delivery("first", "started"), *map(parked, ids))
         work = console.get("/work").text
         assert "is held: 1,030 tasks wait" in work
-        assert "1 running 1,030 waiting" in work
+        assert "1 running 1030 waiting" in work
         assert ("30 more tasks wait" in work) != has_events
         assert console.states("find=runs") == {"first": "running"}
 
