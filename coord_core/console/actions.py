@@ -33,6 +33,7 @@ from coord_core.errors import (
     OutcomeUnknown,
     PermissionDenied,
     RetryableError,
+    SessionExpired,
     failure_reason,
 )
 from coord_core.protocol.base import Owner
@@ -111,12 +112,12 @@ def target_path(visit: Visit) -> str:
 
 async def until_confirmed[T](request: Callable[[], Awaitable[T]]) -> T | None:
     """Send a request that can be repeated, and follow it through an outage.  Return its result; None if it had to be repeated."""
-    with suppress(OutcomeUnknown):
+    with suppress(OutcomeUnknown, SessionExpired):  # a long outage ends the session of the console, too
         return await request()
     with suppress(NotHolder):  # the former holder has lost it meanwhile
         while True:
             await asyncio.sleep(_RETRY_INTERVAL_S)
-            with suppress(RetryableError, OutcomeUnknown):
+            with suppress(RetryableError, OutcomeUnknown, SessionExpired):
                 await request()
                 break
     return None
