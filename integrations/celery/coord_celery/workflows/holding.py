@@ -24,7 +24,7 @@ from typing import Any
 from celery import Task
 
 from coord_celery.cluster.link import AppLink, PoolChildConnection, ProcessConnection
-from coord_celery.cluster.paths import lot_path
+from coord_celery.cluster.paths import lot_path, waiting_queue_of
 from coord_celery.errors import LockLost
 from coord_celery.messages.headers import random_id
 from coord_celery.messages.stamps import WorkflowExecution
@@ -244,7 +244,10 @@ class Holding:
         if self.will is None:
             return False
         path = pending.lock_path(self.execution, self.step_id)
-        job = AcquireAll(path=self._lot, key=path, id=self.step_id, owner=NO_OWNER, needs=(), own_lock=path, will=self.will)
+        # Not the queue `path`: the cluster refuses a job there while a copy of the step waits in it.
+        job = AcquireAll(
+            path=self._lot, key=waiting_queue_of(path), id=self.step_id, owner=NO_OWNER, needs=(), own_lock=path, will=self.will
+        )
         answer = Jobs(self._link.client()).acquire(job, self.task_id)
         if isinstance(answer, Blocked):
             return False
