@@ -21,6 +21,7 @@ from coord_core.protocol.lost_runs import (
     RUNS_MAX,
     DismissRuns,
     DueRunList,
+    KeepRuns,
     LostRun,
     LostRunList,
     LostRunPage,
@@ -28,7 +29,7 @@ from coord_core.protocol.lost_runs import (
     SettleRuns,
     WithdrawRuns,
 )
-from coord_core.types import FencingToken, SessionId
+from coord_core.types import AttachmentId, FencingToken, SessionId
 
 #: Where the next page starts: the place and the token of the last run before it.
 type Cursor = tuple[str, FencingToken]
@@ -78,6 +79,14 @@ class AsyncLostRuns:
             count += await self._change(WithdrawRuns(self._path, session))
         return count
 
+    async def keep(self, attachment: AttachmentId) -> int:
+        """Let the wills of a dead process of this session outlast `close_attachment`, and return their number."""
+        return await self._change(KeepRuns(self._path, attachment))
+
+    async def withdraw_kept(self, session: SessionId, attachment: AttachmentId) -> int:
+        """Forget the runs of that process, which its worker has reported by now.  Return their number."""
+        return await self._change(WithdrawRuns(self._path, session, attachment))
+
     async def due(self, *, after: Cursor | None = None) -> LostRunPage:
         """Return a page of the runs that no worker has announced, with their notes.  This is a query, so it costs no commit.
 
@@ -97,7 +106,7 @@ class AsyncLostRuns:
 
     # --- helpers -----------------------------------------------------------------------------------------------------------------
 
-    async def _change(self, operation: WithdrawRuns | SettleRuns | DismissRuns) -> int:
+    async def _change(self, operation: WithdrawRuns | KeepRuns | SettleRuns | DismissRuns) -> int:
         count = 0
         while True:
             changed: RunsChanged = await self._core.driver().run(operation, operation.path)
@@ -137,6 +146,12 @@ class LostRuns:
 
     def withdraw(self, sessions: Sequence[SessionId]) -> int:
         return self._run(partial(self._inner.withdraw, sessions))
+
+    def keep(self, attachment: AttachmentId) -> int:
+        return self._run(partial(self._inner.keep, attachment))
+
+    def withdraw_kept(self, session: SessionId, attachment: AttachmentId) -> int:
+        return self._run(partial(self._inner.withdraw_kept, session, attachment))
 
     def due(self, *, after: Cursor | None = None) -> LostRunPage:
         return self._run(partial(self._inner.due, after=after))

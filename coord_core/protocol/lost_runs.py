@@ -3,7 +3,8 @@
 A job names a *will* in `AcquireAll` or `Retake`.  The token of that grant names the run.  Its states:
 
     running     The cluster forgets the will when the job has sent a release for each of its holds, when it is cancelled, and when
-                its attachment ends while the session goes on.  A break of its lock changes nothing.
+                its attachment ends while the session goes on, unless it was kept (`KeepRuns`).
+                A break of its lock changes nothing.
     in doubt    Its session has ended.  No query shows the run, because its worker may only be cut off.
     lost        The leader has been up for one more TTL of that session.  Now the run is *due* (`DueRunList`) until a worker has
                 announced it (`SettleRuns`).  It is also *reported* (`LostRunList`) until a later run with its subject has succeeded
@@ -15,7 +16,7 @@ In each state, the cluster forgets a run if its worker is back (`WithdrawRuns`),
 import msgspec
 
 from coord_core.protocol.base import AnswerStruct, CommandStruct, OperationStruct, Owner, QueryStruct, ResultStruct
-from coord_core.types import FencingToken, SessionId
+from coord_core.types import AttachmentId, FencingToken, SessionId
 
 #: Maximum sizes of a will's id and subject, of its summary, and of its note.  A job with a larger one is refused.
 TEXT_BYTES_MAX = 1_024
@@ -77,6 +78,18 @@ class WithdrawRuns(OperationStruct, frozen=True, tag=90):
     path: str
     #: It need not have ended yet.  A worker that shuts down names its own.
     session: SessionId
+    #: Only the runs of this process.  0: of all.
+    attachment: AttachmentId = AttachmentId(0)
+
+
+class KeepRuns(OperationStruct, frozen=True, tag=93):
+    """Let the wills of a dead process of this session outlast its attachment.  Answers `RunsChanged`.
+
+    Its worker closes the attachment at once, but may itself die before it has reported these runs.  It withdraws them after that.
+    """
+
+    path: str
+    attachment: AttachmentId
 
 
 class SettleRuns(OperationStruct, frozen=True, tag=91):

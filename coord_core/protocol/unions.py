@@ -98,6 +98,7 @@ Operation = (
     | pending.SettleCalls
     | pending.ResendCalls
     | lost_runs.WithdrawRuns
+    | lost_runs.KeepRuns
     | lost_runs.SettleRuns
     | lost_runs.DismissRuns
     | streams.Subscribe
@@ -279,6 +280,7 @@ FREEING: frozenset[type] = frozenset(
         pending.DeleteCall,
         pending.SettleCalls,
         lost_runs.WithdrawRuns,
+        lost_runs.KeepRuns,
         lost_runs.SettleRuns,
         streams.Unsubscribe,
         operations.Cancel,

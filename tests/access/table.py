@@ -122,7 +122,7 @@ ROWS: dict[str, set[type]] = {
         pending.RevokeCalls,
     },
     "see lost runs": {lost_runs.LostRunList},
-    "announce and withdraw lost runs": {lost_runs.DueRunList, lost_runs.SettleRuns, lost_runs.WithdrawRuns},
+    "announce and withdraw lost runs": {lost_runs.DueRunList, lost_runs.KeepRuns, lost_runs.SettleRuns, lost_runs.WithdrawRuns},
     "continue a detached session": {commands.OpenDetached, commands.HandOff, commands.ExtendDetached},
     "break a lock": {locks.LockBreak},
     "dismiss lost runs": {lost_runs.DismissRuns},

@@ -92,6 +92,7 @@ NO_PATHS = {
     "Unpark.key",
     "Wait.group",
     "Wait.label",
+    "Wait.title",
     "Will.id",
     "Will.subject",
     "WorkFinish.error",

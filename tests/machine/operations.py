@@ -34,7 +34,7 @@ from coord_core.protocol.jobs import (
 )
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
-from coord_core.protocol.lost_runs import DismissRuns, SettleRuns, Will, WithdrawRuns
+from coord_core.protocol.lost_runs import DismissRuns, KeepRuns, SettleRuns, Will, WithdrawRuns
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
 from coord_core.protocol.parking import (
     CallNext,
@@ -511,6 +511,11 @@ def _withdraw_runs(it: Everything) -> GeneratedRequest:
     return it.anyone(), WithdrawRuns(it.path("outbox", 2), it.random.choice((*it.doubted, it.random.choice(it.processes).session)))
 
 
+def _keep_runs(it: Everything) -> GeneratedRequest:
+    process = it.anyone()
+    return process, KeepRuns(it.path("outbox", 2), process.attachment)
+
+
 def _settle_runs(it: Everything) -> GeneratedRequest:
     return it.anyone(), SettleRuns("/outbox", _some_runs(it), _some_runs(it)[:1])
 
@@ -689,6 +694,7 @@ OPERATIONS: dict[type, Callable[[Everything], GeneratedRequest]] = {
     Expire: _expire,
     Pause: _pause,
     WithdrawRuns: _withdraw_runs,
+    KeepRuns: _keep_runs,
     SettleRuns: _settle_runs,
     DismissRuns: _dismiss_runs,
     PutCall: _put_call,

@@ -131,6 +131,7 @@ run_operations = st.one_of(
     st.builds(AcquireAll, st.just("/lot"), names, names, owners, st.just(()), own_lock=keys, will=wills),
     st.builds(LockRelease, keys, tickets, succeeded=st.booleans()),
     st.builds(lost_runs.WithdrawRuns, outboxes, tickets),
+    st.builds(lost_runs.KeepRuns, outboxes, tickets),
     st.builds(lost_runs.SettleRuns, outboxes, some_tokens, some_tokens),
     st.builds(lost_runs.DismissRuns, outboxes, st.none() | some_tokens),
 )

@@ -21,6 +21,7 @@ from coord_core.protocol.lost_runs import (
     RUNS_MAX,
     DismissRuns,
     DueRunList,
+    KeepRuns,
     LostRun,
     LostRunList,
     LostRunPage,
@@ -47,7 +48,7 @@ class Reports:
 
     @property
     def operations(self) -> Mapping[type[Any], OperationHandler]:
-        return {WithdrawRuns: self._withdraw, SettleRuns: self._settle, DismissRuns: self._dismiss}
+        return {WithdrawRuns: self._withdraw, KeepRuns: self._keep, SettleRuns: self._settle, DismissRuns: self._dismiss}
 
     @property
     def queries(self) -> Mapping[type[Any], QueryHandler]:
@@ -62,9 +63,22 @@ class Reports:
         tokens = [*tables.open_by_session.get(operation.session, ()), *tables.lost_by_session.get(operation.session, ())]
         self._entry.effects.effort += len(tokens) // _SCANS_PER_CHANGE
         runs = (run for run in map(tables.run, sorted(tokens)) if run.will.place == operation.path)
+        if operation.attachment:
+            runs = (run for run in runs if run.attachment == operation.attachment)
         found = list(islice(runs, RUNS_CHANGED_MAX))
         for run in found:
             tables.remove(run)
+        return self._changed(len(found))
+
+    def _keep(self, attachment: Attachment, request: RequestNumber, operation: KeepRuns) -> Result:
+        if (failure := failures.check_path(operation.path)) is not None:
+            return failure
+        of_session = self._tables.open_runs(attachment.session)
+        self._entry.effects.effort += len(of_session) // _SCANS_PER_CHANGE
+        runs = (run for run in of_session if (run.will.place, run.attachment) == (operation.path, operation.attachment))
+        found = list(islice((run for run in runs if not run.is_kept), RUNS_CHANGED_MAX))
+        for run in found:
+            self._tables.update_open(replace(run, is_kept=True))
         return self._changed(len(found))
 
     def _settle(self, attachment: Attachment, request: RequestNumber, operation: SettleRuns) -> Result:

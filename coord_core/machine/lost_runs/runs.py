@@ -82,7 +82,8 @@ class Runs:
         elif len(run.held) == 1:
             self.tables.remove(run)
         else:
-            self.tables.keep_holds(run, tuple(path for path in run.held if path != release.path))
+            held = tuple(path for path in run.held if path != release.path)
+            self.tables.update_open(replace(run, held=held))
 
     def _end_earlier_reports(self, success: Run) -> None:
         """End the reports of the earlier runs with the same subject.  If they are too many, the next success goes on."""
@@ -116,7 +117,8 @@ class Runs:
     def on_attachment_closed(self, attachment: Attachment) -> None:
         """Forget the wills of a process that leaves its session.  There are at most WILLS_PER_SESSION_MAX."""
         for run in self._runs_of(attachment):
-            self.tables.remove(run)
+            if not run.is_kept:
+                self.tables.remove(run)
             self._entry.effects.effort += 1
 
     def _runs_of(self, attachment: Attachment) -> list[Run]:

@@ -46,6 +46,8 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: A lost run is at least one of these.
     is_due: bool = False
     is_reported: bool = False
+    #: Whether an open run outlasts its attachment.
+    is_kept: bool = False
 
 
 class Doubt(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -142,9 +144,8 @@ class RunTables:
         """Whether there may be no room for the next will."""
         return not self._has_room(NOTE_BYTES_MAX)
 
-    def keep_holds(self, run: Run, held: tuple[str, ...]) -> None:
-        """Leave an open run with only these paths."""
-        run = msgspec.structs.replace(run, held=held)
+    def update_open(self, run: Run) -> None:
+        """Replace an open run with one that has the same token, will and session."""
         size = size_of(run)
         self.bytes += size - self.by_token[run.token][2]
         self.by_token[run.token] = RUN, run, size

@@ -296,7 +296,8 @@ ParkedList skip
 Wait title
 Will place id subject summary note
 EndDoubt session
-WithdrawRuns path session
+WithdrawRuns path session attachment
+KeepRuns path attachment
 SettleRuns path announced withdrawn
 DismissRuns path tokens
 RunsChanged count has_more

@@ -119,7 +119,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         session.on_open = self._on_session_open
         if self._shared_state is not None:
             assert self._stopped_tasks is not None
-            self._child_monitor = ChildMonitor(self._shared_state, session, self._stopped_tasks)
+            self._child_monitor = ChildMonitor(self._shared_state, session, self._stopped_tasks, worker.app.main)
             watchdog_pid = self._child_monitor.fork_watchdog()
             if is_pool_hidden(watchdog_pid, is_pool_forked=is_forked(worker)):
                 _refuse_guarded_tasks(worker)

@@ -286,8 +286,7 @@ class _AttemptChecker:
     def _is_lost(self) -> bool:
         """Whether a plain task would be lost, too, coord cannot know of that, and its result does not claim success."""
         is_redelivered = self.task.celery_options.get("acks_late") and self.call.how != "eager"
-        # The will of a run ends with its pool process, so only its own worker can report that kill.
-        has_will = self.task.holds_lock and self.call.how != "eager" and not first(self.history.of(self.call), "kill")
+        has_will = self.task.holds_lock and self.call.how != "eager"
         is_killed = self.history.has("disaster") and self.setup.disaster == "kill" and self.attempt.is_cut_off
         is_dropped = self.setup.broker == "rabbitmq" and self._may_have_expired()  # RabbitMQ drops expired messages
         return self.result.state not in READY and ((is_killed and not (is_redelivered or has_will)) or is_dropped)

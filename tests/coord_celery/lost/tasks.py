@@ -4,6 +4,7 @@ import os
 import time
 from pathlib import Path
 
+from celery.worker.control import control_command
 from coord_celery import limited_task, singleton_task
 
 from tests.coord_celery.shop import app, work
@@ -32,3 +33,10 @@ def second_attempt(self, name, gate):
 @limited_task(app, name="goes on", shared=False, bind=True, limit=2)
 def goes_on(self, name, gate):
     return work(self, gate)
+
+
+@control_command()
+def hang(state):
+    """Stop the worker's loop, so that Celery notices nothing more.  coord's threads go on."""
+    Path(os.environ["SHOP_LOG"]).with_name("hangs").touch()
+    time.sleep(600)

@@ -1,6 +1,7 @@
 """Real workers that die, are shut down or are only cut off.  `test_announcing.py` has the cases of one lost run."""
 
 import json
+import os
 import signal
 import time
 from contextlib import closing
@@ -84,6 +85,32 @@ def test_tasks_of_a_killed_worker_fail_when_the_next_worker_starts(make_shop, po
     assert again.id != duplicate.id
     again.get(timeout=120)
     wait_announced(shop, 4)
+
+
+@pytest.mark.slow
+def test_task_fails_once_if_its_pool_process_is_killed_before_its_worker(make_shop):
+    """The worker has reported the first task, and dies before it reports the second.  Only the errbacks show their ends."""
+    shop = make_shop(**TTL)
+    dying = shop.start_worker("-c", "2", *TASKS)
+    reported = start(shop, f"{SHOP}.guarded", "k0", ignore_result=True)
+    os.kill(shop.run_of(reported.id).pid, signal.SIGKILL)
+    until(lambda: errbacks(shop), "the worker calls the errback", timeout_s=120)
+    time.sleep(3)  # nothing shows that the worker has withdrawn the will
+
+    unreported = start(shop, f"{SHOP}.guarded", "k1")
+    lock = shop.lock("guarded", 'name="k1"')
+    assert lock.holder() is not None
+    shop.app.control.broadcast("hang")
+    until((shop.directory / "hangs").exists, "the loop of the worker hangs")
+    os.kill(shop.run_of(unreported.id).pid, signal.SIGKILL)
+    until(lambda: lock.holder() is None, "the worker frees the lock")
+    dying.kill()
+
+    shop.start_worker("-c", "1", *TASKS)
+    with pytest.raises(WorkerLostError):
+        unreported.get(timeout=60)
+    until(lambda: len(errbacks(shop)) >= 2 and not lost_runs(shop).due().total, "the loss is announced")
+    assert errbacks(shop) == [f"{reported.id} WorkerLostError k0", f"{unreported.id} WorkerLostError k1"]
 
 
 @pytest.mark.slow

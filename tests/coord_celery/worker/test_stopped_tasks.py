@@ -120,7 +120,7 @@ def test_task_that_gets_lock_lost_is_logged_although_it_removes_its_fence_at_onc
     monkeypatch.setattr("coord_celery.worker.stopped_tasks.task_of_process", lambda _: ("shop.rebuild", "id-1"))
     pool.slot.set_loss_policy(LossPolicy.RAISE)
     pool.state.publish_lease(5, 1)
-    ChildMonitor(pool.state, None, pool.stopped)._enforce()
+    ChildMonitor(pool.state, None, pool.stopped, None)._enforce()
     assert caplog.messages == [f"Task shop.rebuild[id-1] gets LockLost, {NOT_RENEWED}"]
 
 

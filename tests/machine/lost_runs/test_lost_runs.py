@@ -17,6 +17,7 @@ from coord_core.protocol.lost_runs import (
     DismissRuns,
     DueRunList,
     EndDoubt,
+    KeepRuns,
     LostRun,
     LostRunList,
     RunsChanged,
@@ -176,6 +177,21 @@ def test_pool_process_that_dies_alone_leaves_nothing(log):
     first.close_attachment()
     die(worker)
     assert reported(log) == ["b"]
+
+
+def test_kept_will_outlasts_its_process_until_the_worker_withdraws_it(log):
+    worker = log.open()
+    handled, unhandled, running = worker.attach(), worker.attach(), worker.attach()
+    start(handled, "a")
+    start(unhandled, "b")
+    start(running, "c")
+    assert log.open().call(KeepRuns(PLACE, running.attachment)).result == RunsChanged(0)
+    for process in (handled, unhandled):
+        assert worker.call(KeepRuns(PLACE, process.attachment)).result == RunsChanged(1)
+        process.close_attachment()
+    assert worker.call(WithdrawRuns(PLACE, worker.session, handled.attachment)).result == RunsChanged(1)
+    die(worker)
+    assert sorted(reported(log)) == ["b", "c"]
 
 
 @pytest.mark.parametrize("is_alive", [True, False])

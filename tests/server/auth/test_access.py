@@ -224,6 +224,7 @@ ACTIONS: dict[str, dict[str, Action]] = {
     "announce and withdraw lost runs": {
         "notes": lambda cluster, token: lost_runs(cluster, token).due(),
         "settle": lambda cluster, token: lost_runs(cluster, token).settle(announced=[FencingToken(1)]),
+        "keep": lambda cluster, token: lost_runs(cluster, token).keep(1),
         "withdraw": lambda cluster, token: lost_runs(cluster, token).withdraw([SessionId(0)]),
     },
     "continue a detached session": {"client": detach},

@@ -18,6 +18,7 @@ from collections import deque
 from coord_celery.cluster.cleanup import CleanupThread
 from coord_celery.pool import programs, watchdog
 from coord_celery.pool.shared_state import LossPolicy, SharedState, Slot, boottime_ns
+from coord_celery.worker.dead_processes import keep_wills
 from coord_celery.worker.exits import new_exits
 from coord_celery.worker.session import WorkerSession
 from coord_celery.worker.stopped_tasks import StoppedTasks
@@ -31,7 +32,10 @@ TICK_MS = 100
 class ChildMonitor:
     """Watches the children that have a slot in the shared state."""
 
-    def __init__(self, shared_state: SharedState, session: WorkerSession, stopped_tasks: StoppedTasks) -> None:
+    def __init__(
+        self, shared_state: SharedState, session: WorkerSession, stopped_tasks: StoppedTasks, app_name: str | None
+    ) -> None:
+        self._app_name = app_name
         self._shared_state = shared_state
         self._session = session
         self._stopped_tasks = stopped_tasks
@@ -146,7 +150,9 @@ class ChildMonitor:
         # if the child belonged to an earlier session, its locks have ended with that session
         if slot.attachment and slot.session == session:
             with contextlib.suppress(errors.LostError):
-                self._session.client().close_attachment(slot.attachment)
+                client = self._session.client()
+                keep_wills(self._app_name, client, slot)
+                client.close_attachment(slot.attachment)
         slot.free()
         self._indexes.discard(slot.index)
 
