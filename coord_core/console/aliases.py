@@ -8,7 +8,9 @@ from collections import OrderedDict
 #: How many aliases a console remembers.  For others, it asks the plugins, which know only the names that are still in use.
 ALIASES_MAX = 20_000
 #: The fields of an address that can have an alias.
-FIELDS = ("name", "key", "after")
+FIELDS = ("name", "key", "after", "q")
+#: The starts of the paths of pages whose names are never those of a task.  A message, too, is shown as it is.
+PAGES_WITHOUT_ALIASES = ("/topics", "/elections", "/groups")
 
 
 class Aliases:

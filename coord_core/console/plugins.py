@@ -145,6 +145,9 @@ class Plugin:
         """Return what a lock belongs to, such as "Celery task shop.report, key 7"; "" if the plugin does not know it."""
         return ""
 
+    async def prepare_aliases(self, visit: Visit) -> None:
+        """Read what `with_aliases` has to know.  Raises nothing, like `menu`."""
+
     def with_aliases(self, text: str) -> str:
         """Return a name, or a sentence with names, with an alias for each private part of a name."""
         return text
@@ -215,6 +218,9 @@ class Plugins:
         for plugin in self.all:
             payload = plugin.preview(payload)
         return payload
+
+    async def prepare_aliases(self, visit: Visit) -> None:
+        await asyncio.gather(*(plugin.prepare_aliases(visit) for plugin in self.all))
 
     def with_aliases(self, text: str) -> str:
         for plugin in self.all:

@@ -42,6 +42,12 @@ _data_age_s = ContextVar("data_age_s", default=0.0)
 _shown = ContextVar[Callable[[str], str]]("shown", default=str)
 
 
+class _Verbatim(str):
+    """A text that gets no alias, although it may look like the name of a task's lock."""
+
+    __slots__ = ()
+
+
 def ages_from(seconds_ago: float) -> AbstractContextManager[object]:
     """Return a context in which `ago` counts from this long ago, for a page with stale data."""
     return _data_age_s.set(seconds_ago)
@@ -65,7 +71,8 @@ def add_templates(folders: Iterable[Path]) -> None:
 def link(path: str, root_path: str = "", **query: object) -> str:
     """Return the address of a page.  Empty values of the query are left out."""
     given = {name: value for name, value in query.items() if value not in ("", None, False)}
-    return quote(root_path, safe=_SAFE_PATH_CHARACTERS) + path + (f"?{urlencode(given)}" if given else "")
+    address = quote(root_path, safe=_SAFE_PATH_CHARACTERS) + path
+    return _Verbatim(f"{address}?{urlencode(given)}" if given else address)
 
 
 # --- template filters -------------------------------------------------------------------------------------------------------------
@@ -73,7 +80,7 @@ def link(path: str, root_path: str = "", **query: object) -> str:
 
 def name(path: object) -> Markup:
     """Return a name that can be wrapped after each slash, and cannot change the direction of the text around it."""
-    first, *others = escaped(_shown.get()(str(path))).split("/")
+    first, *others = escaped(_with_aliases(path if isinstance(path, str) else str(path))).split("/")
     start = f"{first}/{others.pop(0)}" if others else first
     return Markup("<bdi class=name>{}</bdi>").format(Markup("/<wbr>").join([start, *others]))
 
@@ -147,8 +154,14 @@ def _flag_odd_indexes(parts: Iterable[str]) -> Iterable[tuple[str, bool]]:
     return ((part, bool(number % 2)) for number, part in enumerate(parts))
 
 
+def _with_aliases(text: str) -> str:
+    return text if isinstance(text, _Verbatim) else _shown.get()(text)
+
+
 def _finalize(value: object) -> object:
-    return escaped(_shown.get()(value)) if type(value) is str else value
+    if type(value) is str or type(value) is _Verbatim:
+        return escaped(_with_aliases(value))
+    return value
 
 
 _loader = FileSystemLoader(_FOLDER / "templates")
@@ -163,6 +176,7 @@ _environment = Environment(
 _environment.globals.update(Role=Role, command_line=command_line)
 _environment.filters.update(
     name=name,
+    verbatim=_Verbatim,
     duration=show_duration,
     ago=ago,
     moment=moment,

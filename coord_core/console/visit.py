@@ -6,6 +6,7 @@ the last response with its age.
 
 import asyncio
 import math
+import re
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
@@ -20,7 +21,7 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 from coord_core import typos
 from coord_core.access import Role, covering
 from coord_core.client.for_plugins import AsyncClient
-from coord_core.console.aliases import FIELDS, Aliases
+from coord_core.console.aliases import FIELDS, PAGES_WITHOUT_ALIASES, Aliases
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S, FRESH_S, REFRESH_TIMEOUT_S, Answers, Outdated
 from coord_core.console.clients import Clients, refusal_in
 from coord_core.console.login import login_of
@@ -170,13 +171,14 @@ class Visit:
         return answer
 
     async def read_menu(self) -> None:
-        """Read what the menu has.  Without the role `read`, the cluster would log a refusal."""
+        """Read what the menu has, and which names need an alias.  Without the role `read`, the cluster would log a refusal."""
         try:
             health = await self.health()
             if health.rights.may(Role.READ):
-                of_plugins, unused = await asyncio.gather(
+                of_plugins, unused, _ = await asyncio.gather(
                     self.plugins.menu(self),
                     self.ask_for_menu("unused", lambda client: find_unused(client, self.plugins), MENU_FRESH_S),
+                    self.plugins.prepare_aliases(self),
                 )
                 self.menu = menu_of(of_plugins, unused or ())
         except CoordError as error:
@@ -222,17 +224,19 @@ class Visit:
 
     @cached_property
     def shows_arguments(self) -> bool:
-        """Whether the visitor has asked for what aliases hide, or has typed it.  Read it only after the page's questions."""
+        """Whether the visitor has asked for what aliases hide, or has typed it."""
         query = self.request.query_params
-        typed = filter(None, map(query.get, (*FIELDS, "q")))
+        typed = filter(None, map(query.get, FIELDS))
         return query.get("show") == "arguments" or any(self.plugins.with_aliases(text) != text for text in typed)
 
     def shown(self, text: str) -> str:
         """Return a name, or a sentence with names, as this page shows it."""
         if self.shows_arguments:
             return text
-        for alias, name in self.aliased.items():
-            text = text.replace(name, alias)
+        for field_name in ("name", "key"):  # only these tell where a key with spaces ends in a sentence
+            alias = self.request.query_params.get(field_name, "")
+            if alias in self.aliased:
+                text = _with_name_replaced(text, self.aliased[alias], alias)
         return self.plugins.with_aliases(text)
 
     def command(self, command: str, name: str, *arguments: str, options: Mapping[str, object] | None = None) -> str:
@@ -252,12 +256,22 @@ class Visit:
 
     def link(self, path: str, **query: object) -> str:
         """Return the address of a page."""
-        for parameter in FIELDS:
-            name = query.get(parameter)
-            if isinstance(name, str) and (alias := self.shown(name)) != name:
-                self._aliases.add(self._token, alias, name)
-                query[parameter] = alias
+        if not path.startswith(PAGES_WITHOUT_ALIASES):
+            query |= {parameter: self._alias_for_link(name) for parameter, name in query.items() if parameter in FIELDS}
         return link(path, self.request.scope.get("root_path", ""), **query)
+
+    def _alias_for_link(self, name: object) -> object:
+        if not isinstance(name, str):
+            return name
+        alias = self.shown(name)
+        if alias != name:
+            self._aliases.add(self._token, alias, name)
+        return alias
+
+
+def _with_name_replaced(text: str, name: str, alias: str) -> str:
+    """Replace a name, but not the start of a longer one."""
+    return re.sub(rf"{re.escape(name)}(?=[,.:;?]?(?:\s|$))", lambda _: alias, text)
 
 
 async def _fetch_health(client: AsyncClient) -> Health:
@@ -372,7 +386,7 @@ async def _render_response(visit: Visit, found: Page, notices: Sequence[Notice])
         "has_alias": bool(visit.aliased),
         "with_arguments": f"?{visit.request.url.include_query_params(show='arguments').query}",
     }
-    shown = str if facts["path"].startswith("/topics/") else visit.shown  # a message is shown as it is
+    shown = str if facts["path"].startswith(PAGES_WITHOUT_ALIASES) else visit.shown
     with ages_from(0.0 if visit.outdated is None else visit.outdated.age_s):
         return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", ""), shown), found.status)
 

@@ -27,7 +27,7 @@ _SEARCH_TIMEOUT_S = 20.0
 async def locks(visit: Visit) -> Page:
     """List locks: those that clients wait for first, or those that a search finds."""
     text, after = visit.given("q").strip(), visit.given("after")
-    facts: dict[str, Any] = {"q": text, "after": after, "queues": (), "lacks_queues": False, "sections": ()}
+    facts: dict[str, Any] = {"q": visit.shown(text), "after": after, "queues": (), "lacks_queues": False, "sections": ()}
     if text and not text.startswith("/"):
         searches: Searches = visit.request.app.state.searches
         try:

@@ -5,14 +5,15 @@ from html import unescape
 from urllib.parse import urlencode
 
 import pytest
-from coord_celery.cluster.paths import lock_path
+from coord_celery.cluster.paths import lock_path, waiting_queue_of
 from coord_celery.errors import SingletonConflict
 from coord_celery.watching.monitoring.arguments import shown_detail, shown_entry, shown_error, shown_key, without_keys
 from coord_celery.watching.reports.queues import LimitReport
 
+import coord_core
 from tests.console.crawling import PageParser
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.watching.monitoring.stage import Stage, delivery
+from tests.coord_celery.watching.monitoring.stage import LOT, Stage, delivery
 
 WORD = "mallard"
 MAIL = f"it's {WORD}/x@example.org"
@@ -22,12 +23,16 @@ ERROR = f"KeyError({MAIL!r})"
 ENTRY = f"shop.sync({MAIL!r})"
 
 
+def report_limits(stage, *names):
+    stage.report(limits=tuple(LimitReport(name, f"/{name}", is_shared=True, has_keys=True, limit=1) for name in names))
+
+
 @pytest.fixture
 def stage(app):
     """The argument is in keys, in the key of a limit, in an exception and in the name of an entry."""
     stage = Stage(app.coord_link.client())
     stage.worker()
-    stage.report(limits=(LimitReport("crm", "/crm", is_shared=True, has_keys=True, limit=1),))
+    report_limits(stage, "crm")
     stage.hold("runs", LOCK)
     stage.park("waits", path=LOCK)
     stage.hold("calls-crm", f"/crm/{MAIL}")
@@ -107,6 +112,80 @@ def test_another_console_follows_a_link_with_an_alias(app, stage, console, conso
     assert WORD not in page.html
     assert WORD in console.get(f"{link}&show=arguments").text
     assert console.get(link.replace("%23", "%23000000000000")).status == 404
+
+
+def test_first_page_of_a_new_console_hides_the_key_of_a_limit(app, stage, consoles):
+    html = consoles(app.conf.coord_url).get(f"/work/parked?name={LOT}").html
+    assert shown_key(MAIL) in html
+    assert WORD not in html
+
+
+@pytest.mark.parametrize("has_namespace", [False, True])
+def test_another_console_opens_the_queue_of_a_limits_key(app, cluster, stage, consoles, has_namespace):
+    url, lot = (app.conf.coord_url, LOT) if has_namespace else (cluster.url, stage.client.namespace + LOT)
+    stage.client.parking(LOT).park(waiting_queue_of(f"/crm/{MAIL}"), "in-the-queue", b"", lock=f"/crm/{MAIL}")
+    link = "/work/parked?" + urlencode({"name": lot, "key": waiting_queue_of(f"/crm/{shown_key(MAIL)}")})
+    assert link in PageParser("", consoles(url).get(f"/work/parked?name={lot}").html).links
+
+    html = consoles(url).get(link).html
+    assert "in-the-queue" in html
+    assert WORD not in html
+
+
+def test_limit_with_the_name_of_a_page_changes_no_link(stage, console):
+    report_limits(stage, "crm", "work", "locks", "static")
+    pages = unrequested_pages(console)
+    assert {"/work/task", "/work/free", "/locks/show"} <= {link.partition("?")[0] for link in pages}
+    assert [link for link, html in pages.items() if re.search('(?:href|src|action)="/[a-z]+/#', html)] == []
+
+
+def test_names_of_other_programs_get_no_alias(app, cluster, stage, console, consoles):
+    stage.client.topic("/crm/updates").publish(b"")
+    console.get("/")
+    for address in ("/topics", "/locks?q=updates"):
+        page = console.get(address)
+        assert "/topics/show?name=%2Fcrm%2Fupdates" in page.html
+        assert ">/crm/updates<" in page.html.replace("<wbr>", "")
+
+    with coord_core.connect(cluster.url) as client, client.lock("/crm/of-another-namespace"):
+        console = consoles(cluster.url)
+        console.get("/")
+        assert "of-another-namespace" in console.get("/locks?q=/crm/").text
+
+
+def test_key_that_starts_like_the_one_in_the_address_has_its_own_alias(stage, console):
+    stage.hold("short", "/crm/1")
+    stage.hold("long", "/crm/12")
+    address = "/locks?" + urlencode({"after": f"/crm/{shown_key('1')}"})
+    assert "/locks/show?" + urlencode({"name": f"/crm/{shown_key('12')}"}) in PageParser("", console.get(address).html).links
+
+
+@pytest.mark.parametrize("path", [LOCK, f"/crm/{MAIL}"])
+def test_search_finds_a_lock_by_the_name_that_pages_show(stage, console, path):
+    shown = without_keys(path, ["/crm"])
+    page = console.get("/locks?" + urlencode({"q": shown}))
+    assert "Nothing found" not in page.text
+    assert "/locks/show?" + urlencode({"name": shown}) in PageParser("", page.html).links
+    assert WORD not in page.html
+
+
+@pytest.mark.parametrize("text", ["shop.sync", "crm", "waits", "KeyError"])
+def test_results_of_a_search_show_no_arguments(app, stage, console, text):
+    add_events(app, stage)
+    page = console.get(f"/locks?q={text}")
+    assert "Nothing found" not in page.text
+    assert WORD not in page.html
+
+
+def test_form_gives_back_what_the_visitor_has_typed(stage, console):
+    reason = f"{LOCK} hangs " + "very " * 100
+    page = console.post("/work/free?" + urlencode({"name": without_keys(LOCK), "task": "runs"}), reason=reason)
+    assert PageParser("", page.html).forms[1].fields["reason"] == reason
+    assert PageParser("", console.get("/work/tasks?find=/crm/anna").html).forms[1].fields["find"] == "/crm/anna"
+
+
+def test_key_in_a_sentence_has_the_same_alias_as_in_a_name():
+    assert without_keys("Pause /crm/anna, resumed", ["/crm"]) == f"Pause /crm/{shown_key('anna')}, resumed"
 
 
 @pytest.mark.parametrize(

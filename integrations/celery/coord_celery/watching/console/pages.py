@@ -43,7 +43,6 @@ from coord_core.text import parse_duration, show_duration
 _TASK_ROWS = 100
 _ENTRY_ROWS = 200
 _ROWS = 20
-_KEYED_LIMITS_MAX = 3_000
 #: Number of points in a chart.
 _CHART_POINTS = 48
 #: How long a page waits for the history while the console reads many events, in seconds.
@@ -97,8 +96,6 @@ class TaskPages:
 
     def __init__(self) -> None:
         self._monitor = Monitor()
-        #: The paths of the limits with keys that pages have read: in the cluster, for the console, and for their apps.
-        self.keyed_limits = set[str]()
         views = {"tasks": self.tasks, "task": self.task, "kind": self.kind, "workers": self.workers, "beat": self.beat}
         self.routes = [Route(f"/work/{name}", page(view)) for name, view in views.items()]
 
@@ -107,13 +104,9 @@ class TaskPages:
         projects = await ask_projects(visit, usable_s=10.0, first_s=first_s)
         if topic:
             projects = replace(projects, topics=(*projects.topics, topic))
-        overview = await visit.ask(
+        return await visit.ask(
             ("celery", topic), lambda client: self._monitor.read(client, projects, _HISTORY_TIMEOUT_S), first_s=first_s
         )
-        for namespace in overview.namespaces:
-            for path in namespace.keyed_limits[: max(0, _KEYED_LIMITS_MAX - len(self.keyed_limits))]:
-                self.keyed_limits |= {visit.client.namespace + path, path, path.removeprefix(namespace.path)}
-        return overview
 
     async def tasks(self, visit: Visit) -> Page:
         """List and search tasks."""

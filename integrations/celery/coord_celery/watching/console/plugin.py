@@ -10,14 +10,16 @@ from prometheus_client.core import Metric
 
 from coord_celery.cluster import paths
 from coord_celery.events.details import DUPLICATE, IGNORED, LOGGED, PARKED
+from coord_celery.watching.console.keyed_limits import KeyedLimits
 from coord_celery.watching.console.metrics import metrics_of
 from coord_celery.watching.console.pages import TaskPages, ask_projects, link_to, shared_context
 from coord_celery.watching.console.repairs import Repairs, button_for
-from coord_celery.watching.monitoring.arguments import ALIAS, shown_key, without_keys
+from coord_celery.watching.monitoring.arguments import ALIAS, shown_key
 from coord_celery.watching.monitoring.checks.waits import gate_text
 from coord_celery.watching.monitoring.monitor import Overview, matching
 from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.problem import Kind, Repair, without_repeated_advice
+from coord_celery.watching.monitoring.projects import Projects
 from coord_celery.watching.monitoring.snapshot import Reserved, reserved_keys
 from coord_celery.watching.monitoring.task_info import PENDING, State, TaskInfo
 from coord_core import AsyncClient, errors
@@ -45,6 +47,7 @@ class CeleryPlugin(Plugin):
 
     def __init__(self) -> None:
         self._pages = TaskPages()
+        self._limits = KeyedLimits()
         self.routes = [*self._pages.routes, *Repairs(self._pages).routes]
 
     def is_internal(self, path: str) -> bool:
@@ -61,10 +64,15 @@ class CeleryPlugin(Plugin):
             return f"Celery task {resource.task}, key {shown_key(resource.key)}"
         return f"Celery task {resource.task}"
 
+    async def prepare_aliases(self, visit: Visit) -> None:
+        projects = await _projects_for_any_page(visit)
+        if projects is not None and projects.is_used:
+            await visit.ask_for_menu("celery limits", lambda client: self._limits.read(client, projects), fresh_s=3.0)
+
     def with_aliases(self, text: str) -> str:
         if "/" not in text:
             return text
-        return without_keys(text, self._pages.keyed_limits)
+        return self._limits.with_aliases(text)
 
     async def name_of(self, visit: Visit, alias: str) -> str:
         found = _ALIAS_IN_PATH.search(alias)
@@ -76,7 +84,8 @@ class CeleryPlugin(Plugin):
                 name = before + key + after
                 if self.with_aliases(name) == alias:
                     return name
-        if paths.resource_at(alias) is None and before.removesuffix("/") not in self._pages.keyed_limits:
+        some_name = f"{before}key{after}"
+        if self.with_aliases(some_name) == some_name:
             return alias  # another program's name
         raise errors.NotFound("No call that the console knows has this key any more")
 
@@ -114,7 +123,7 @@ class CeleryPlugin(Plugin):
         return json.dumps(shown, separators=(",", ":")).encode()
 
     async def menu(self, visit: Visit) -> Sequence[MenuItem]:
-        projects = await visit.ask_for_menu("celery menu", lambda _: ask_projects(visit), fresh_s=1.0)
+        projects = await _projects_for_any_page(visit)
         if projects is None or not projects.is_used:
             return ()
         return _MENU
@@ -236,6 +245,10 @@ class CeleryPlugin(Plugin):
                 if button := _pause_or_resume_button(visit, namespace, path):
                     buttons.append(button)
         return LockNotes(links, buttons=buttons)
+
+
+async def _projects_for_any_page(visit: Visit) -> Projects | None:
+    return await visit.ask_for_menu("celery menu", lambda _: ask_projects(visit), fresh_s=1.0)
 
 
 def _is_task_event(event: object) -> bool:

@@ -19,11 +19,12 @@ from coord_celery.watching.console.dismissal import propose_dismissal
 from coord_celery.watching.console.pages import TaskPages, command_for
 from coord_celery.watching.monitoring.arguments import entry_named, shown_entry, shown_key
 from coord_celery.watching.monitoring.checks.waits import gate_text, resume_command
-from coord_celery.watching.monitoring.limits import LimitState
+from coord_celery.watching.monitoring.limits import LimitGate, LimitState
+from coord_celery.watching.monitoring.namespace import Namespace
 from coord_celery.watching.monitoring.periodic import EntryState
 from coord_celery.watching.monitoring.problem import Repair
 from coord_celery.watching.monitoring.schedules import find_entry, run_now
-from coord_celery.watching.monitoring.snapshot import Gate, clear_reservation, reserved_keys
+from coord_celery.watching.monitoring.snapshot import clear_reservation, reserved_keys
 from coord_core import errors
 from coord_core.client.for_plugins import AsyncClient, AsyncDistributedLock, core_of, fetch_pause_left_s, set_pause
 from coord_core.console.actions import COMMAND_REASON, Choice, Proposal, operator_route, until_confirmed, visitor_as_owner
@@ -105,14 +106,15 @@ class Repairs:
 
     async def _resume(self, visit: Visit) -> Proposal:
         path = visit.given("name")
-        namespace, limit, gate, key, waiting = await self._find_paused(visit, path)
+        namespace, limit, (gate, key, waiting) = await self._find_paused(visit, path)
+        shown = gate_text(path, namespace.path, namespace.keyed_limits)
 
         async def act(_choices: Mapping[str, str], _reason: str) -> str:
             was_paused = await set_pause(visit.client, path, None) > 0
             was_stopped = gate.is_stopped and await _remove_limit_of_0(visit.client, path)
             if not was_paused and not was_stopped:
-                return f"Nothing was changed: the limit {gate_text(path, namespace)} was not paused any more."
-            resumed = f"The limit {gate_text(path, namespace)} was resumed."
+                return f"Nothing was changed: the limit {shown} was not paused any more."
+            resumed = f"The limit {shown} was resumed."
             if path == limit.info.path and limit.info.has_keys:
                 return f"{resumed} If one of its keys has a pause of its own, that stays."
             return resumed
@@ -125,7 +127,7 @@ class Repairs:
             request = "Pause"
 
         return Proposal(
-            question=f"Resume {gate_text(path, namespace)}?",
+            question=f"Resume {shown}?",
             consequences=(
                 effect,
                 f"{plural(waiting, 'task waits', 'tasks wait')} for it. Tasks start as fast as their limits allow.",
@@ -138,12 +140,12 @@ class Repairs:
             about=f"{visit.client.namespace}{path}, resumed",
         )
 
-    async def _find_paused(self, visit: Visit, path: str) -> tuple[str, LimitState, Gate, str, int]:
+    async def _find_paused(self, visit: Visit, path: str) -> tuple[Namespace, LimitState, LimitGate]:
         for namespace in (await self._pages.overview(visit)).namespaces:
             for limit in namespace.limits:
-                for gate, key, waiting in limit.gates:
-                    if gate.path == path and gate in limit.paused:
-                        return namespace.path, limit, gate, key, waiting
+                for row in limit.gates:
+                    if row.gate.path == path and row.gate in limit.paused:
+                        return namespace, limit, row
         raise errors.NotFound(f"{path} is not paused")
 
     async def _run_now(self, visit: Visit) -> Proposal:

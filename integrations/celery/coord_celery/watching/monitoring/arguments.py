@@ -21,6 +21,13 @@ ALIAS = re.compile(_ALIAS)
 _KEY_IN_PATH = re.compile(r"(/celery/(?:singleton|limited|shared)/[^/]+/)([^/]+)(?=/(?:lock|queued|pending|windows|permits|rate))")
 #: As `SingletonError` writes its key.  The text may be cut off.
 _KEY_IN_ERROR = re.compile(r""" \(key (['"])(?:\\.|(?!\1).)*(?:\1[^)]*\)?|$)""")
+#: What `paths.waiting_queue_of` appends to a path.
+_QUEUE_SUFFIX = r" (?:next|[0-9a-f]{12})"
+#: The key of a `Limit` can have any character.  In the key of a queue it goes to the suffix, in a path to the end, and in a
+#: sentence to the next space.
+_KEY_IN_QUEUE = rf".+(?={_QUEUE_SUFFIX}$)|\S+(?={_QUEUE_SUFFIX}\b)"
+_KEY_TO_END = r".+"
+_KEY_IN_SENTENCE = r"\S+?(?=[,.:;?]?(?:\s|$))"
 _LIMIT_IN_REASON = re.compile(r"^the limit /.*", re.DOTALL)
 
 _ERROR_TYPE = re.compile(r"<([\w.]+)|([\w.]+)(?:\(|: |$)")
@@ -50,13 +57,20 @@ def without_keys(text: str, limit_paths: Collection[str] = ()) -> str:
     text = _KEY_IN_PATH.sub(lambda found: found[1] + shown_key(unquote(found[2])), text)
     for path in limit_paths:
         if path in text:
-            text = _without_keys_of_limit(text, path)
+            key = _KEY_TO_END if text.startswith(f"{path}/") else _KEY_IN_SENTENCE
+            text = _without_keys_of_limit(text, path, f"{_KEY_IN_QUEUE}|{key}")
     return text
 
 
-def _without_keys_of_limit(text: str, path: str) -> str:
-    """Such a key can have any character.  In a path it goes to the end, and in a sentence to the next space."""
-    key = ".+" if text.startswith(f"{path}/") else r"\S+"
+def without_keys_of_queues(text: str, limit_paths: Collection[str]) -> str:
+    """As `without_keys`, for the keys of waiting queues.  They lack the app's namespace, and so do these `limit_paths`."""
+    for path in limit_paths:
+        if path in text:
+            text = _without_keys_of_limit(text, path, _KEY_IN_QUEUE)
+    return text
+
+
+def _without_keys_of_limit(text: str, path: str, key: str) -> str:
     pattern = rf"(?s)(?<!\S)({re.escape(path)}/)(?!{_ALIAS})({key})"
     return re.sub(pattern, lambda found: found[1] + shown_key(found[2]), text)
 

@@ -358,6 +358,13 @@ async def take_snapshot(client: AsyncClient, namespace: str, *, is_readable: boo
     return snapshot
 
 
+async def read_reports(client: AsyncClient, namespace: str) -> dict[str, AppReport]:
+    """Read only the `Snapshot.reports` of a namespace."""
+    snapshot = Snapshot(namespace, taken_at=time.time())
+    await _read_reports(client, list(await _list_app_resources(client, namespace, ("value",))), snapshot)
+    return snapshot.reports
+
+
 async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str]) -> dict[str, ListedLock]:
     """Return up to `READ_MAX` resources by their paths."""
     rows, _ = await _list(client, prefix, kinds, READ_MAX)
