@@ -129,6 +129,11 @@ def target_of(settings: Settings, *, ttl: float | None = None, own: OwnSecrets |
     return Target(url=parse_url(format_url(url)), token_file=token_file, given=given)
 
 
+def operators_url(url: str) -> str:
+    """Return a program's URL with the rights that `coord` would take for it, such as those of COORD_ADMIN_URL."""
+    return target_of(Settings(url, is_shared_url=True)).text
+
+
 def _with_node_defaults(url: ClientUrl, settings: Settings, own: OwnSecrets | None) -> ClientUrl:
     """Fill in the addresses and credentials that the user has left out, from the settings of this machine's node."""
     if _needs_node_credentials(url, settings):

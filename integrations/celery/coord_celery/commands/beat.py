@@ -139,7 +139,7 @@ def sign(ctx: click.Context, names: tuple[str, ...]) -> None:
     """
     entries = BeatEntries(ctx.obj.app)
     for name in names:
-        _print_result(entries.sign(name), "it is signed already")
+        _print_result(entries.sign(_real_name(ctx, name)), "it is signed already")
 
 
 def _real_name(ctx: click.Context, name: str) -> str:

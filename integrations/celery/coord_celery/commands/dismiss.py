@@ -4,11 +4,12 @@ from functools import partial
 
 import click
 
-from coord_celery.commands.tasks import ask, read_overview
+from coord_celery.commands.tasks import ask_with, read_overview
 from coord_celery.watching.monitoring import losses
 from coord_celery.watching.monitoring.checks.deaths import reported_losses
 from coord_celery.watching.monitoring.namespace import Namespace
-from coord_core import AsyncClient
+from coord_core import AsyncClient, Client
+from coord_core.cli.target import operators_url
 from coord_core.text import escaped, plural
 
 
@@ -21,7 +22,7 @@ def dismiss(ctx: click.Context, task_ids: tuple[str, ...], worker: str | None, i
     """Stop reporting tasks that were lost with their worker.
 
     The tasks do not run again, and their results do not change.  For a task that held a lock or a permit, it needs the role
-    operate.
+    operate, which it takes from COORD_ADMIN_URL if the app's URL lacks it.
 
     \b
     Examples:
@@ -38,7 +39,10 @@ def dismiss(ctx: click.Context, task_ids: tuple[str, ...], worker: str | None, i
         raise click.ClickException(escaped(f"nothing was dismissed, because the task {unknown[0]} is not reported as lost"))
     selected = list(task_ids) or [task_id for task_id, name in workers_by_id.items() if worker in (None, name)]
 
-    count = sum(ask(ctx.obj.app, partial(_dismiss, namespace, selected, is_all)) for namespace in namespaces)
+    count = 0
+    with Client(operators_url(ctx.obj.app.coord_link.settings.url)) as client:
+        for namespace in namespaces:
+            count += ask_with(client, partial(_dismiss, namespace, selected, is_all))
     click.echo(f"dismissed {plural(count, 'lost task')}")
 
 

@@ -21,7 +21,7 @@ from coord_celery.watching.monitoring.problem import LEVELS, sentences, without_
 from coord_celery.watching.monitoring.projects import Projects
 from coord_celery.watching.monitoring.task_info import State, TaskInfo
 from coord_celery.watching.reports.queues import AppReport, given_module, measure_once
-from coord_core import AsyncClient
+from coord_core import AsyncClient, Client
 from coord_core.client.for_plugins import gather
 from coord_core.text import escaped, plural, show_duration
 
@@ -33,7 +33,11 @@ _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON obj
 
 def ask[T](app: Celery, read: Callable[[AsyncClient], Awaitable[T]]) -> T:
     """Call an async function of `monitoring` with the app's client."""
-    found: T = without_errors(gather(app.coord_link.client(), lambda client: [read(client)]))[0]
+    return ask_with(app.coord_link.client(), read)
+
+
+def ask_with[T](client: Client, read: Callable[[AsyncClient], Awaitable[T]]) -> T:
+    found: T = without_errors(gather(client, lambda async_client: [read(async_client)]))[0]
     return found
 
 

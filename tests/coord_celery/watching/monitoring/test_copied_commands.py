@@ -1,20 +1,28 @@
 """Each command that a page or `why` offers works in a real shell, exactly as it is copied."""
 
+import os
 import re
 import subprocess
 import sys
+from contextlib import ExitStack
 from html import unescape
 from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
-from coord_celery.cluster.paths import lock_path
+from coord_celery.cluster.paths import APPS, lock_path, lost_path
 from coord_celery.watching.monitoring.arguments import shown_entry
 from coord_celery.watching.reports.queues import LimitReport, QueueReport
 
-from coord_core.client.jobs import Jobs
+import coord_core
+from coord_core.client.jobs import NO_OWNER, Jobs
+from coord_core.client.lost_runs import LostRuns
+from coord_core.protocol.jobs import LOCK, AcquireAll, Need
+from coord_core.protocol.lost_runs import Will
+from coord_core.server.ports import reserve
 from tests.coord_celery.processes import with_our_path
-from tests.coord_celery.watching.monitoring.stage import BEAT, Stage
+from tests.coord_celery.watching.monitoring.stage import BEAT, LOT, Stage
+from tests.support.dev_cluster import COORD, TIMEOUT_S, coord
 from tests.support.waiting import until
 
 ODD = '-it\'s  "$HOME" `id` ü\xa0\xad!'
@@ -54,8 +62,9 @@ def shell(app, tmp_path, redis_socket):
     environment = with_our_path(COORD_URL=app.conf.coord_url, BROKER=f"redis+socket://{redis_socket}")
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
 
-    def run(command):
-        done = subprocess.run(["bash", "-c", command], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    def run(command, **variables):
+        words = ["bash", "-c", command]
+        done = subprocess.run(words, cwd=tmp_path, env=environment | variables, capture_output=True, text=True, check=False)
         assert done.returncode == 0, f"{command}: {done.stderr}"
         return done.stdout
 
@@ -150,3 +159,37 @@ def test_offered_command_starts_a_worker_of_the_app_for_a_queue(site):
     (start,) = until(lambda: [each for each in commands_in(site.console.get("/").html) if "-Q" in each], "a command", poll_s=0.3)
     site.start("bash", "-c", f"PATH={Path(sys.executable).parent}:$PATH; {start}")
     until(lambda: site.runs("send"), "the new worker has run the task")
+
+
+@pytest.fixture
+def two_urls(tmp_path):
+    """COORD_URL and COORD_ADMIN_URL of three nodes that `coord init` has set up."""
+    with ExitStack() as stack:
+        addresses = [f"127.0.0.1:{stack.enter_context(reserve('127.0.0.1')).getsockname()[1]}" for _ in range(3)]
+        made = dict(line.split("=", 1) for line in coord("init", *addresses).stdout.splitlines())
+        environment = os.environ | {name: made[name] for name in ("COORD_SECRET", "COORD_NODES")}
+        for number, address in enumerate(addresses):
+            words = [*COORD, "-q", "server", "--quick-start", "--listen", address, f"--data-dir={tmp_path}/n{number}"]
+            stack.callback(stack.enter_context(subprocess.Popen(words, env=environment)).kill)
+        yield {name: made[name] for name in ("COORD_URL", "COORD_ADMIN_URL")}
+
+
+@pytest.mark.slow
+def test_commands_that_need_more_than_the_role_of_programs_take_the_admin_url(two_urls, consoles, shell):
+    url = two_urls["COORD_ADMIN_URL"]
+
+    def run_command_of(page, **query):
+        (command,) = commands_in(console.get(f"{page}?{urlencode(query)}").html)
+        return shell(command, **two_urls)
+
+    with coord_core.connect(f"{url}&timeout={TIMEOUT_S}s") as admin, coord_core.connect(f"{url}&ttl=3s") as program:
+        Stage(admin).report(module="shop")
+        console = consoles(url)
+        console.post("/login", token=url)
+        path = lock_path("shop.sync", "7")
+        will = Will(lost_path("shop"), "t1", "", b"")
+        Jobs(program).acquire(AcquireAll(LOT, path, "t1", NO_OWNER, (Need(LOCK, path),), will=will), "t1", [])
+        run_command_of("/sessions/end", session=program.session.session_id)
+        until(lambda: LostRuns(admin, APPS).reported().total == 1, "the run is lost")
+        assert run_command_of("/work/dismiss", name=APPS) == "dismissed 1 lost task\n"
+        run_command_of("/nodes/lead")
