@@ -28,6 +28,7 @@ def names():
 @pytest.fixture
 def shop_app(broker_url, names):
     with Celery("shop", broker=broker_url, set_as_current=False) as app:
+        app.coord_module = ""
         app.conf.update(task_default_queue=names[0], broker_transport_options={"confirm_publish": True})
         yield app
 
@@ -119,6 +120,7 @@ def test_error_of_the_broker_is_reported_without_its_text(tmp_path):
         Celery(broker=f"redis+socket://:secret@{tmp_path}/none.sock", set_as_current=False) as app,
         closing(QueueMeter(app)) as meter,
     ):
+        app.coord_module = ""
         assert meter.measure(None, []).broker_error == "ConnectionError"
 
 
