@@ -21,7 +21,7 @@ from starlette.routing import Route
 
 from coord_core.access import Role, admin_advice
 from coord_core.console.audit import Recorder, logger, topic_for
-from coord_core.console.login import form_of, safe_redirect_path
+from coord_core.console.login import form_of, login_of, safe_redirect_path
 from coord_core.console.receipts import set_receipt
 from coord_core.console.submissions import Attempt, Receipt, Submission, Submissions, handle_of
 from coord_core.console.visit import Page, Rights, Visit, error_page, page
@@ -100,9 +100,9 @@ type Propose = Callable[[Visit], Awaitable[Proposal]]
 async def visitor_as_owner(visit: Visit) -> Owner:
     """Return the visitor as an `Owner`, which the cluster shows to the former holder and to other operators."""
     name = (await visit.health()).rights.name if visit.is_logged_in else ""
-    return Owner(
-        visit.address[:_ADDRESS_LENGTH_MAX] or "an unknown address", 0, f"token {name} in the console" if name else "the console"
-    )
+    host = visit.address[:_ADDRESS_LENGTH_MAX] or "an unknown address"
+    label = f"token {name} in the console" if name else "the console"
+    return Owner(host, 0, label)
 
 
 def target_path(visit: Visit) -> str:
@@ -189,6 +189,9 @@ async def _act_once(visit: Visit, rights: Rights, propose: Propose, form: Mappin
             return _redirect(visit, submission, earlier)
         return _form_page(visit, rights, proposal, form, trouble)
 
+    # The page's own check may have come during an election, and the action would wait for the next leader.
+    if (login := login_of(visit.request)) is not None:
+        await visit.request.app.state.logouts.check(visit, login, must_ask=True)
     receipt = await _start_and_wait(visit, rights, proposal, submission, form)
     if receipt.has_changed_nothing:
         return _form_page(visit, rights, proposal, form, receipt.text, asks_to_skip=receipt.state == "unrecorded")

@@ -114,7 +114,7 @@ async def _show_login_form(request: Request) -> Response:
     if "refused" in request.query_params:
         message = "Your login has ended, or the cluster does not accept your token any more."
     elif "unshared" in request.query_params:
-        message = "Your login has ended at this console. It tells the other consoles as soon as the cluster answers."
+        message = "Your login has ended at this console. It tells the other consoles as soon as the cluster can store that."
     return _login_page(request, message, request.query_params.get("next", "/"))
 
 

@@ -45,7 +45,8 @@ class Notice:
 def set_receipt(request: Request, response: Response, submission: Submission, receipt: Receipt) -> None:
     key = quote(submission.handle, safe="")
     others = [each for each in _cookie_entries(request) if each.removeprefix(_FOR_NEXT_PAGE) != key]
-    _write_cookie(request, response, [*others, key if receipt.state == "waiting" else _FOR_NEXT_PAGE + key])
+    entry = key if receipt.state == "waiting" else _FOR_NEXT_PAGE + key
+    _write_cookie(request, response, [*others, entry])
 
 
 def notice_keys(request: Request, *, is_refresh: bool) -> list[str]:

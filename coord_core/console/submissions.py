@@ -157,7 +157,8 @@ class Submissions:
             await attempt.prepared.wait()
             with suppress(TimeoutError):
                 await asyncio.wait_for(attempt.ended.wait(), timeout_s)
-            if attempt.receipt.state != "waiting" or not attempt.ended.is_set():
+            is_at_other_console = attempt.ended.is_set() and attempt.receipt.state == "waiting"
+            if not is_at_other_console:
                 return attempt.receipt
         deadline_s = time.monotonic() + timeout_s
         while (receipt := await self.find(submission)) is not None:
@@ -192,8 +193,9 @@ class Submissions:
             attempt.receipt = outcome or attempt.receipt
             attempt.prepared.set()
             attempt.ended.set()
-        is_stored = outcome is None or await _store_outcome(attempt)
-        if is_stored and self._attempts.get(attempt.submission.path) is attempt:
+        if outcome is not None and not await _store_outcome(attempt):
+            return
+        if self._attempts.get(attempt.submission.path) is attempt:
             del self._attempts[attempt.submission.path]
 
 

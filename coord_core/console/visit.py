@@ -149,19 +149,21 @@ class Visit:
         return answer
 
     @property
-    def _is_cluster_answering(self) -> bool:
+    def is_cluster_answering(self) -> bool:
         health = self._health
-        return health is not None and not health.is_outdated and (health.verdict.works or health.has_leader)
+        if health is None or health.is_outdated:
+            return False
+        return health.verdict.works or health.has_leader
 
     def _stale_timeout_s(self, first_s: float) -> float | None:
         """Return how long to wait for a new response if an old one is cached.  A cluster that works is worth waiting for."""
         if self.outdated is not None:
             return 0.0
-        return max(first_s, REFRESH_TIMEOUT_S) if self._is_cluster_answering else None
+        return max(first_s, REFRESH_TIMEOUT_S) if self.is_cluster_answering else None
 
     async def ask_for_menu[T](self, question: Hashable, ask: Callable[[AsyncClient], Awaitable[T]], fresh_s: float) -> T | None:
         """As `ask`, for what every page needs.  Returns None if nothing is known."""
-        first_s, stale_s = (FIRST_FETCH_TIMEOUT_S, None) if self._is_cluster_answering else (0.0, 0.0)
+        first_s, stale_s = (FIRST_FETCH_TIMEOUT_S, None) if self.is_cluster_answering else (0.0, 0.0)
         try:
             answer, _ = await self._answers.get(
                 (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=first_s, stale_s=stale_s
@@ -312,7 +314,7 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]], *, is_cached: 
                 await request.app.state.logouts.check(visit, login)
         except AuthenticationFailed as error:
             return _redirect_to_login(request, error, had_token=bool(token))
-        except RetryableError as error:
+        except CoordError as error:
             return PlainTextResponse(f"{error}\n", HTTPStatus.SERVICE_UNAVAILABLE)
 
         async def answer(notices: Sequence[Notice] = ()) -> Response:

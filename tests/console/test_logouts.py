@@ -9,6 +9,8 @@ from coord_core.access.entries import hash_of
 from coord_core.access.logouts import LOGOUTS_BYTES_MAX, logouts_path
 from coord_core.access.rights import refusal
 from coord_core.console import logouts
+from coord_core.console.visit import Visit
+from coord_core.errors import LimitExceeded, PermissionDenied, SessionExpired
 from coord_core.protocol.values import ValueDelete, ValueGet, ValueSet
 from tests.console.browser import Browser
 from tests.support.servers import Nodes
@@ -95,15 +97,69 @@ async def test_logout_in_an_outage_reaches_other_consoles_afterwards(shared, nod
     await nodes.stop("n1")
     monkeypatch.setattr(logouts, "SHARE_TIMEOUT_S", 0.01)
     answer = await with_copy(first, cookies).post("/logout", {})
-    assert "as soon as the cluster answers" in (await first.get(answer.headers["location"])).text
+    assert "as soon as the cluster can store that" in (await first.get(answer.headers["location"])).text
     assert not await is_accepted(first, cookies)
     await nodes.start("n1", **settings)
     await until_async(lambda: not first.app.state.logouts._sharing, "the logout is stored")
     assert not await is_accepted(shared(), cookies)
 
 
+@pytest.mark.parametrize("error", [LimitExceeded, PermissionDenied, SessionExpired])
+async def test_logout_that_the_cluster_refuses_says_so_and_is_stored_later(shared, monkeypatch, error):
+    """A full cluster takes no new value, and a leader of the previous release does not allow it."""
+
+    async def refuse(*_):
+        raise error("not now")
+
+    first = shared()
+    cookies = await log_in(first, "watcher")
+    monkeypatch.setattr(logouts, "_RETRY_INTERVAL_S", 0.01)
+    with monkeypatch.context() as refusing:
+        refusing.setattr(logouts, "_store", refuse)
+        refusing.setattr(logouts, "SHARE_TIMEOUT_S", 0.01)
+        assert (await with_copy(first, cookies).post("/logout", {})).headers["location"] == "/login?unshared=1"
+    await until_async(lambda: not first.app.state.logouts._sharing, "the logout is stored")
+    assert not await is_accepted(shared(), cookies)
+
+
+async def test_ended_login_cannot_act_at_a_console_that_has_missed_the_logout(shared, nodes: Nodes, monkeypatch):
+    """Without a leader, pages go by what their console knows.  But an action would wait for the next leader."""
+    first, second = shared(), shared()
+    cookies = await log_in(first, "ops")
+    await with_copy(first, cookies).post("/logout", {})
+
+    async def unanswered(visit, question, *arguments, ask=Visit.ask, **options):
+        return () if question == "logouts" else await ask(visit, question, *arguments, **options)
+
+    monkeypatch.setattr(Visit, "ask", unanswered)
+    lock = (await first.app.state.clients.of("ops")).lock("/shop/job")
+    url = f"/locks/break?name=/shop/job&token={(await lock.acquire()).token}"
+    answer = await with_copy(second, cookies).post(url, {"reason": "a test", "when": "force"})
+    assert (answer.headers["location"].startswith("/login"), await lock.holder() is not None) == (True, True)
+
+
+async def test_logouts_of_one_token_end_no_login_of_another(settings, open_console, monkeypatch):
+    monkeypatch.setattr(logouts, "ENDED_MAX", 3)
+    console = open_console()
+    kept, ended = await log_in(console, "ops"), await log_in(console, "ops")
+    await with_copy(console, ended).post("/logout", {})
+    others = [await log_in(console, "probe") for _ in range(5)]
+    for cookies in others:
+        await with_copy(console, cookies).post("/logout", {})
+    assert [await is_accepted(console, each) for each in (kept, ended, *others)] == [True] + [False] * 6
+
+
+async def test_console_that_drops_the_list_of_a_token_forgets_no_logout(settings, open_console, monkeypatch):
+    monkeypatch.setattr(logouts, "TOKENS_MAX", 1)
+    console = open_console()
+    logins = [await log_in(console, token) for token in ("ops", "probe", "ops")]
+    for cookies in logins[:2]:
+        await with_copy(console, cookies).post("/logout", {})
+    assert [await is_accepted(console, each) for each in logins] == [False, False, True]
+
+
 async def test_full_list_ends_older_logins_and_forgets_none(shared, monkeypatch):
-    monkeypatch.setattr(logouts, "IN_CLUSTER_MAX", 2)
+    monkeypatch.setattr(logouts, "ENDED_MAX", 2)
     first, second = shared(), shared()
     logins = [await log_in(first, "ops") for _ in range(5)]
     for cookies in logins[1:4]:
@@ -112,7 +168,7 @@ async def test_full_list_ends_older_logins_and_forgets_none(shared, monkeypatch)
 
 
 def test_full_list_fits_into_its_value():
-    assert len(str([2**63] * logouts.IN_CLUSTER_MAX)) <= LOGOUTS_BYTES_MAX
+    assert len(str([2**63] * logouts.ENDED_MAX)) <= LOGOUTS_BYTES_MAX
 
 
 def test_token_may_only_read_and_write_its_own_small_list():
