@@ -29,7 +29,7 @@ def document(cluster: ClusterReport, verdict: Verdict) -> dict[str, Any]:
         "held_by_setting": upgrade.held_by_setting,
         "findings": [
             {"level": each.level.name.lower(), "kind": each.kind, "node": each.node or None, "what": each.what, "to_do": each.to_do}
-            for each in verdict.findings
+            for each in verdict.for_programs
         ],
     }
 

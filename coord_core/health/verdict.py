@@ -130,7 +130,7 @@ class Verdict:
     findings: tuple[Finding, ...]
     #: How many more node failures the cluster tolerates.
     tolerates: int
-    #: The findings that another one includes, because they have the same cause.  They are only for metrics and `of_kind`.
+    #: The findings that another one includes, because they have the same cause.  People do not see them.
     implied: tuple[Finding, ...] = ()
 
     @property
@@ -151,8 +151,13 @@ class Verdict:
     def at_least(self, level: Level) -> tuple[Finding, ...]:
         return tuple(finding for finding in self.findings if finding.level >= level)
 
+    @property
+    def for_programs(self) -> list[Finding]:
+        """All findings, the worst first, for scripts and alerts that look for a kind."""
+        return sorted((*self.findings, *self.implied), key=lambda finding: -finding.level)
+
     def of_kind(self, *kinds: FindingKind) -> tuple[Finding, ...]:
-        return tuple(finding for finding in (*self.findings, *self.implied) if finding.kind in kinds)
+        return tuple(finding for finding in self.for_programs if finding.kind in kinds)
 
 
 def judge(report: ClusterReport, now_ms: int | None = None, *, asking_connections: int = 1) -> Verdict:
@@ -173,15 +178,21 @@ def _merge_by_cause(facts: _ClusterSummary, findings: list[Finding]) -> tuple[li
     down = [each for each in findings if each.kind is FindingKind.DOWN and each.node in facts.stopped]
     if not down:
         return findings, []
-    outage, is_leader_down = findings[0], _unreachable_leader_name(facts) in facts.stopped
-    if outage.kind is FindingKind.NO_QUORUM or (outage.kind is FindingKind.NO_LEADER and is_leader_down):
+    if _is_caused_by_stopped_nodes(facts, findings[0]):
+        outage, *others = (each for each in findings if each not in down)
         reasons = ".  ".join(f"{each.node} {each.what.removeprefix('it ')}" for each in down)
-        return [replace(outage, to_do=f"{reasons}.  {outage.to_do}"), *(each for each in findings[1:] if each not in down)], down
+        return [replace(outage, to_do=f"{reasons}.  {outage.to_do}"), *others], down
     no_spare = [each for each in findings if each.kind is FindingKind.NO_SPARE]
     shown = [each for each in findings if each not in no_spare]
     if no_spare:
         shown[shown.index(down[0])] = replace(down[0], to_do=f"{_join_into_sentence([no_spare[0].what])}.  {down[0].to_do}")
     return shown, no_spare
+
+
+def _is_caused_by_stopped_nodes(facts: _ClusterSummary, finding: Finding) -> bool:
+    if finding.kind is FindingKind.NO_LEADER:
+        return _unreachable_leader_name(facts) in facts.stopped
+    return finding.kind is FindingKind.NO_QUORUM
 
 
 def first_start_notice(reports: Sequence[NodeReport]) -> str:

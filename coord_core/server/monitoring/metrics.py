@@ -77,7 +77,7 @@ class _NodeCollector(Collector):
 def _health_problem_samples(verdict: Verdict) -> Sequence[tuple[dict[str, str], float]]:
     """Return a sample for each finding.  The texts are in `coord status`: they may change with each scrape."""
     samples: list[tuple[dict[str, str], float]] = []
-    for each in (*verdict.findings, *verdict.implied):
+    for each in verdict.for_programs:
         labels = {"kind": each.kind, "level": each.level.name.lower(), "about": each.node}
         if each.setting:
             labels["setting"] = each.setting

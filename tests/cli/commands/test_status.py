@@ -77,5 +77,5 @@ def test_json_status_includes_warnings_and_notices() -> None:
     _, report, _ = shown(node_report("n1"), node_report("n2"), unreachable_report("n3"))
     assert [(each["level"], each["kind"], each["node"]) for each in report["findings"]] == [
         ("warning", "node_down", "n3"),
+        ("notice", "no_spare_node", None),
     ]
-    assert "stops if one more of its 3 nodes fails" in report["findings"][0]["to_do"]

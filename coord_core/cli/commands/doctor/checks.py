@@ -139,14 +139,11 @@ def _check_ports(facts: Facts) -> Iterator[CheckResult]:
     """Does a node of coord answer at each address, and if not, what is in the way?"""
     answering = []
     afar = [endpoint for endpoint in facts.endpoints if facts.is_behind_tunnel(endpoint)]
-    # A node that is down gets one finding: the one about the outage that it causes, or else the one about its port for clients.
-    in_outage = {each.node for each in facts.verdict.implied if each.kind is FindingKind.DOWN} if facts.verdict else set()
-    closed = {facts.member_at(each) for each in facts.endpoints if not each.is_open and not each.for_nodes} - {"", *facts.running}
     for endpoint in facts.endpoints:
         if not endpoint.connections or endpoint in afar:
             continue  # the check of host names reports an address that does not resolve
         if not endpoint.is_open:
-            if facts.member_at(endpoint) not in (in_outage | closed if endpoint.for_nodes else in_outage):
+            if not _is_reported_elsewhere(facts, endpoint):
                 yield _closed_port_finding(facts, endpoint)
         elif fault := _response_finding(facts, endpoint):
             yield fault
@@ -157,6 +154,18 @@ def _check_ports(facts: Facts) -> Iterator[CheckResult]:
         yield Passed(f"{', '.join(answering)} {'answer' if len(answering) > 1 else 'answers'}")
     if afar:
         yield Passed(f"{', '.join(map(facts.name_of, afar))}: up, but out of reach, as is normal with a tunnel or a load balancer")
+
+
+def _is_reported_elsewhere(facts: Facts, closed: ExaminedAddress) -> bool:
+    """A node that is down gets one finding: the one about the outage that it causes, or else the one about its port for clients."""
+    name = facts.member_at(closed)
+    implied = () if facts.verdict is None else facts.verdict.implied
+    if name in {each.node for each in implied if each.kind is FindingKind.DOWN}:
+        return True
+    if not closed.for_nodes or not name or name in facts.running:
+        return False
+    for_clients = (each for each in facts.endpoints if not each.for_nodes and facts.member_at(each) == name)
+    return any(not each.is_open for each in for_clients)
 
 
 def _closed_port_finding(facts: Facts, endpoint: ExaminedAddress) -> Finding:
