@@ -234,6 +234,8 @@ def what_frees(state: Any, lease_left_ms: int | None) -> str:
         return "It opens when enough others have arrived."
     if kind == "lock" and state.holder is None:
         return "It opens by itself when this time is over, or at once if you open it."
+    if kind == "lock" and (state.breaking or state.dismissed):
+        return "It is free when its holder has stopped, or when its lease has ended."
     what = "A permit is free" if kind == "semaphore" else "It is free"
     whose = "a holder has released one" if kind == "semaphore" else "its holder has released it"
     if lease_left_ms is None:

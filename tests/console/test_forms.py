@@ -135,6 +135,11 @@ async def test_notice_waits_with_its_break_and_then_has_the_outcome(browser, cli
     assert done in (await reader.get("/locks", x_refresh="1", x_waiting=key)).text, "the tab that still waits"
 
 
+async def test_page_of_a_lock_does_not_advise_a_break_that_is_waiting(browser, client, monkeypatch):
+    _, page = await start_break(browser, client, monkeypatch)
+    assert ("or break the lock" in page.text, "It is free when its holder has stopped" in page.text) == (False, True)
+
+
 async def test_second_action_does_not_replace_a_waiting_notice(browser, client, monkeypatch):
     await start_break(browser, client, monkeypatch, "/one")
     _, page = await start_break(browser, client, monkeypatch, "/two")

@@ -94,12 +94,20 @@ def create(settings: Settings, /, name: str, update: bool, **options: float | No
         elif not update:
             raise CommandFailed(Exit.CONFLICT, f"{handle.path} already exists; to change its limits, use --update")
         elif limits:
+            before = _limits_of(await handle.info())
             await handle.configure(**limits)
-            settings.note(f"changed the limits of {handle.path}")
+            if _limits_of(await handle.info()) == before:
+                settings.note(f"{handle.path} has these limits already, so nothing was changed")
+            else:
+                settings.note(f"changed the limits of {handle.path}")
         else:
             settings.note(f"{handle.path} already exists, and keeps its limits")
 
     run(client, work())
+
+
+def _limits_of(info: TopicStatus | None) -> object:
+    return None if info is None else (info.retention, info.keeps_unread)
 
 
 @topic.command(epilog="Example:  coord topic delete /orders")

@@ -58,7 +58,9 @@ def test_topics_are_made_changed_listed_described_and_deleted(cluster: Dev) -> N
     """An existing topic is not changed by accident."""
     assert topic(cluster, "create", "/kept", "--max-bytes", "10MiB", "--max-age", "0").returncode == 0
     assert topic(cluster, "create", "/kept").returncode == Exit.CONFLICT
-    assert topic(cluster, "create", "/kept", "--max-records", "3", "--update").returncode == 0
+    for note in ("changed the limits", "nothing was changed"):
+        update = topic(cluster, "create", "/kept", "--max-records", "3", "--update")
+        assert (update.returncode, note in update.stderr) == (0, True)
     for number in range(5):
         topic(cluster, "publish", "/kept", str(number))
     described = json.loads(topic(cluster, "describe", "/kept", output="json").stdout)
