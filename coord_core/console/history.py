@@ -4,7 +4,7 @@ A node remembers only what it has seen since its start.  Each event has the earl
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -44,12 +44,19 @@ def _leader_changes(report: ClusterReport) -> Iterator[Change]:
     for time_ms, node, name in sorted((ms, status.node, name) for status in report.answered for ms, name in status.leaders):
         known[node] = name
         if name and name != leader:
-            after = " again" if name == former else f", after {former}" if former else ""
-            yield Change(time_ms, f"{name} leads{after}", "notice")
+            yield Change(time_ms, _describe_leader(name, former), "notice")
             leader = former = name
         elif leader and not any(known.values()):
             yield Change(time_ms, "No leader", "error")
             leader = ""
+
+
+def _describe_leader(name: str, former: str) -> str:
+    if not former:
+        return f"{name} leads"
+    if name == former:
+        return f"{name} leads again"
+    return f"{name} leads, after {former}"
 
 
 def _unlisted_expiries(report: ClusterReport) -> Iterator[Change]:
@@ -61,13 +68,24 @@ def _unlisted_expiries(report: ClusterReport) -> Iterator[Change]:
 
 def expired_sessions(report: ClusterReport) -> Sequence[ExpiredSession]:
     """Return each expired session that a node lists, with the earliest time, the oldest first."""
-    named = sorted((each for status in report.answered for each in status.expired_sessions), key=lambda each: -each.time_ms)
-    return sorted({each.session: each for each in named}.values(), key=lambda each: each.time_ms)
+    return _first_of_each_session(_listed(report))
+
+
+def _listed(report: ClusterReport) -> list[ExpiredSession]:
+    return [each for status in report.answered for each in status.expired_sessions]
+
+
+def _first_of_each_session(listed: Iterable[ExpiredSession]) -> list[ExpiredSession]:
+    firsts: dict[int, ExpiredSession] = {}
+    for each in sorted(listed, key=lambda each: each.time_ms):
+        firsts.setdefault(each.session, each)
+    return list(firsts.values())
 
 
 def without_listed_expiries(report: ClusterReport) -> ClusterReport:
     """Return the report with samples that count only the expired sessions that no node lists individually."""
-    times = [each.time_ms for each in expired_sessions(report)]
+    counted = (each for each in _listed(report) if each.cause != "dismissed")
+    times = [each.time_ms for each in _first_of_each_session(counted)]
 
     def reduced(status: NodeStatus) -> NodeStatus:
         named = pairwise([0, *(bisect_right(times, sample.time_ms) for sample in status.samples)])

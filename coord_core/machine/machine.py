@@ -542,8 +542,14 @@ class Machine:
             detached.before_close(session, command.attachment, gently=command.gently)
             is_current = not command.attachment or command.attachment in session.attachments
             if is_current and not detached.outlast_promises(session, is_closed=True):
+                if command.gently or command.by_operator or self._end_cause(session) == "operator":
+                    self._report_end_by_operator(session)
                 self._end_session(session, failures.session_closed(session.id), CLOSED)
         return _DONE
+
+    def _report_end_by_operator(self, session: Session) -> None:
+        self._locks.last_holders.dismissed(session.id, self._entry.time_ms)
+        self._entry.effects.ended_by_operator = self._describe_end(session, "dismissed")
 
     def _stop_lease_renewal(self, session: Session) -> None:
         """Stop renewing a session's lease, so that it expires."""
@@ -584,16 +590,17 @@ class Machine:
                 return
             detached = _session_view(session).detached
             if detached is None or detached.attempt != KEEPS_ANSWER:
-                self._entry.effects.expired = self._describe_expired(session, "" if detached is None else detached.name)
+                self._entry.effects.expired = self._describe_end(session, self._end_cause(session))
             self._end_session(session, failures.session_expired(session.id), EXPIRED)
 
-    def _describe_expired(self, session: Session, name: str) -> ExpiredSession:
+    def _describe_end(self, session: Session, cause: str) -> ExpiredSession:
         holders = [each for each in self._registry.resources if isinstance(each, Claims | Elections | Groups)]
         paths = (path for attachment in session.attachments.values() for each in holders for path in each.some_paths(attachment))
-        held, first = tuple(dict.fromkeys(islice(paths, HELD_NAMED_MAX))), session.first
-        return ExpiredSession(
-            session.id, None if first is None else first.owner, session.token_name, name, held, 0, self._end_cause(session)
-        )
+        held = tuple(dict.fromkeys(islice(paths, HELD_NAMED_MAX)))
+        owner = None if session.first is None else session.first.owner
+        detached = _session_view(session).detached
+        name = "" if detached is None else detached.name
+        return ExpiredSession(session.id, owner, session.token_name, name, held, 0, cause)
 
     def _end_cause(self, session: Session) -> str:
         """Return `ExpiredSession.cause`."""
@@ -634,6 +641,8 @@ class Machine:
             return failures.invalid("session", "is detached, and has one attachment: close the session")
         if session is not None and attachment is not None:
             self._before_change([attachment])
+            if attachment.dismissed and len(session.attachments) == 1:  # afterwards, the session has no owner to name
+                self._report_end_by_operator(session)
             self._runs.on_attachment_closed(attachment)
             answer = failures.attachment_closed(session.id, attachment.id)
             self._session_cleanup.end([self._sessions.detach(session, attachment)], answer)

@@ -46,7 +46,7 @@ class OpenSession(CommandStruct, frozen=True, tag=1):
 class CloseSession(CommandStruct, frozen=True, tag=2):
     """Close a session, and free everything that it holds.  Answers `Done`, also if there is no such session.
 
-    A detached session stays until its promises have ended (`ExtendDetached`), unless both other fields have their defaults.
+    A detached session stays until its promises have ended (`ExtendDetached`), unless it is closed unconditionally and at once.
     """
 
     session: SessionId
@@ -55,6 +55,8 @@ class CloseSession(CommandStruct, frozen=True, tag=2):
     #: If True, only stop renewing the lease, so that the session's processes stop and leave it.  Whatever remains is freed when the
     #: lease expires.  A session that was handed off is kept for at most one TTL; before machine version 5, it is closed at once.
     gently: bool = False
+    #: Whether an operator ends the session, and not its program.  That changes only what people are told.
+    by_operator: bool = False
 
 
 class ExpireSession(CommandStruct, frozen=True, tag=3):

@@ -287,7 +287,7 @@ class ListedSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ExpiredSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A session whose lease has ended."""
+    """A session whose lease has ended, or that an operator has ended."""
 
     session: SessionId
     #: The owner and the name of the access token, as in `ListedSession`.
@@ -300,7 +300,8 @@ class ExpiredSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: When the node applied the expiry, in Unix time.  0 when it comes from the state machine, which has no wall clock.
     time_ms: int = 0
     #: Why it has ended: "lease" (its client did not renew that), "operator", "hold" (it was handed off, and no process took it over
-    #: or extended it), or "request" (it was handed off or had promises, and an operator or its program ended it).
+    #: or extended it), "request" (it was handed off or had promises, and an operator or its program ended it), or "dismissed" (an
+    #: operator ended it, and it did not have to expire).
     cause: str = "lease"
 
 

@@ -415,7 +415,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     #: By member name: the address of a second process that runs on a copy of that member's data, and has connected to this node
     #: recently.
     copies: dict[str, str] = {}
-    #: The most recently expired sessions that the client may see, the oldest first.  Sent together with the samples.
+    #: The last sessions that have expired or that an operator has ended, and that the client may see, the oldest first.  Sent
+    #: together with the samples.
     expired_sessions: tuple[ExpiredSession, ...] = ()
     #: The wrong settings that this node has found in the shared database.
     database_problems: tuple[DatabaseProblem, ...] = ()

@@ -54,6 +54,13 @@ class SessionsEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class SessionDismissed:
+    """An operator has ended a session, which did not have to expire.  Reported as `SessionsEnded` is, and perhaps twice."""
+
+    session: ExpiredSession
+
+
+@dataclass(frozen=True, slots=True)
 class Stalled:
     """The process stalled for this long between two turns.  All leases are extended by that time."""
 
@@ -243,6 +250,7 @@ Fact = (
     RoleChanged
     | LeaderMissing
     | LeaderReady
+    | SessionDismissed
     | SessionsEnded
     | LockBroken
     | Stalled

@@ -72,7 +72,15 @@ from coord_core.replica.catch_up import CatchUp
 from coord_core.replica.config import ReplicaConfig
 from coord_core.replica.effects import ChunkRead, Effects, ReplicaStatus, with_records
 from coord_core.replica.entry_format import HAS_NONCE, decode_entry, timestamp_prefix
-from coord_core.replica.facts import LeaderReady, MessagesDropped, RoleChanged, SessionsEnded, Stalled, VersionRaised
+from coord_core.replica.facts import (
+    LeaderReady,
+    MessagesDropped,
+    RoleChanged,
+    SessionDismissed,
+    SessionsEnded,
+    Stalled,
+    VersionRaised,
+)
 from coord_core.replica.fetches import Fetches, RecordRead
 from coord_core.replica.health.disk_admission import DiskAdmission
 from coord_core.replica.health.health_reports import ClusterHealth, Vitals
@@ -936,6 +944,8 @@ class Replica:
                 leader_state.doubts.watch(session, lease_ms)
         if done.closed and self._catch_up.is_done:
             effects.facts.append(SessionsEnded(index, tuple(done.closed), done.expired))
+        if done.ended_by_operator is not None and self._catch_up.is_done:
+            effects.facts.append(SessionDismissed(done.ended_by_operator))
         return done.work + done.effort
 
     def _on_leader_command(self, index: LogIndex, command: Command, effects: Effects) -> None:

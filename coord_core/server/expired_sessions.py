@@ -1,4 +1,4 @@
-"""`ExpiredSessions`: the recently expired sessions, for the console.
+"""`ExpiredSessions`: the sessions that have recently expired, or that an operator has ended, for the console.
 
 Each node keeps the newest ones in memory, like its `samples`.  A client sees one if it could see the session in a list, or as the
 holder of something.

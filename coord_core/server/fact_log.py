@@ -24,6 +24,7 @@ from coord_core.replica import (
     PermissionUsed,
     ReplicaStatus,
     RoleChanged,
+    SessionDismissed,
     SessionsEnded,
     SnapshotAbandoned,
     SnapshotInstalled,
@@ -55,6 +56,7 @@ type _ClusterEvent = (
     RoleChanged
     | LeaderMissing
     | LeaderReady
+    | SessionDismissed
     | SessionsEnded
     | Stalled
     | ChangeWaits
@@ -111,6 +113,8 @@ class FactLog:
                 self._stats.sessions_ended["expired" if expired else "closed"] += len(sessions)
                 if expired is not None:
                     self._stats.expired_sessions.add(expired)
+            case SessionDismissed(session):
+                self._stats.expired_sessions.add(session)
             case LeaderReady():
                 self._stats.expired_sessions.is_current = True
             case LockBroken():
@@ -148,6 +152,8 @@ def _cluster_line(fact: _ClusterEvent, status: ReplicaStatus) -> _LogLine:
                 level,
                 f"ended {plural(len(ended), f'{how} session')} in entry {index}: {', '.join(map(str, ended[:20]))}",
             )
+        case SessionDismissed(dismissed):
+            return logging.DEBUG, f"has seen that an operator ended session {dismissed.session}"
         case Stalled(gap_ms):
             return logging.WARNING, f"was paused for {gap_ms} ms, so all leases last that much longer.  Is its machine overloaded?"
         case ChangeWaits(action, name):

@@ -8,7 +8,7 @@ import pytest
 
 import coord_core
 from coord_core.console import airflow, rendering, search
-from coord_core.protocol.commands import CloseSession
+from coord_core.protocol.commands import CloseAttachment, CloseSession
 from coord_core.server.founding import Founding
 from tests.support.servers import Nodes, RawClient
 from tests.support.waiting import until_async
@@ -28,6 +28,35 @@ async def test_pages_say_whether_an_operator_has_ended_a_session(nodes: Nodes, o
     assert f"Session {silent.session} has expired" in events
     assert events.count("not renewed") == 1
     assert "How it endedAn operator ended its session." in (await browser.get("/locks/show?name=/job")).text
+
+
+@pytest.mark.parametrize("end", ["force", "close", "leave"])
+async def test_events_have_a_session_that_an_operator_ended_before_it_could_expire(nodes: Nodes, open_console, end):
+    (server,) = await nodes.cluster("n1")
+    raw = await RawClient.connect_and_greet(server.client_address)
+    ended, closed = await raw.open_session(60_000), await raw.open_session(60_000)
+    await raw.lock(ended, 1, "/job")
+    await raw.do(CloseSession(closed.session))
+    if end != "force":
+        await raw.do(CloseSession(ended.session, gently=True))
+        await raw.do(CloseSession(ended.session) if end == "close" else CloseAttachment(ended.session, ended.attachment))
+    async with coord_core.connect_async(nodes.url()) as operator:
+        await operator.end_session(ended.session, force=True)
+    await raw.close()
+    browser = open_console()
+    events = (await browser.get("/events")).text
+    assert re.search(rf"Session {ended.session} was ended with /job .{{0,60}} An operator ended it", events)
+    assert (events.count(f"Session {ended.session}"), f"Session {closed.session}" in events) == (1, False)
+    assert "How it endedAn operator ended its session." in (await browser.get("/locks/show?name=/job")).text
+    assert server._stats.sessions_ended["expired"] == 0
+
+
+async def test_operator_can_end_a_session_at_once_before_machine_version_7(nodes: Nodes):
+    await nodes.cluster("n1", hold_version=6)
+    async with coord_core.connect_async(nodes.url()) as holder, coord_core.connect_async(nodes.url()) as operator:
+        await holder.lock("/job").acquire()
+        assert await operator.end_session(holder.session.session_id, force=True)
+        assert await operator.lock("/job").holder() is None
 
 
 async def test_events_say_since_when_they_are_known(nodes: Nodes, open_console):

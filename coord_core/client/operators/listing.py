@@ -96,7 +96,7 @@ async def end_session(driver: Driver, session: SessionId, *, force: bool) -> boo
             raise
         raise OutcomeUnknown(f"session {session} has to end, but: {error.message}") from error
     try:
-        await driver.command(CloseSession(session))
+        await driver.command(CloseSession(session, by_operator=True))
     except RetryableError as error:
         if not is_notified:
             raise

@@ -35,6 +35,8 @@ class EntryEffects(msgspec.Struct, gc=False):
     #: Details of the session in `closed`, if it is to be logged and counted as expired.  None if the session existed only to cache
     #: a response (`KEEPS_ANSWER`).
     expired: ExpiredSession | None = None
+    #: Details of a session that an operator has ended, if the entry closes it or its last process leaves.
+    ended_by_operator: ExpiredSession | None = None
     #: The sessions whose pending notices about lost locks or leaderships have changed.
     revoked: list[SessionId] = []
     #: Sessions that an operator is ending, if the replicated state cannot record this.  That is the case before

@@ -257,6 +257,7 @@ Retake owner permits lost own_lock checks_label will
 HeldPermits path amount limit token
 Moment clock clock_us wall_us
 RecordClock unix_ms
+CloseSession by_operator
 LockRelease served succeeded
 SemaphoreRelease succeeded
 ParkingSettle path done stalled

@@ -5,6 +5,7 @@ They are left out while the machine version lacks them, by the leader if its rel
 
 from msgspec.structs import replace
 
+from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.jobs import AcquireAll, Wait
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
@@ -19,6 +20,8 @@ def without_optional_fields[T](record: T) -> T:
     match record:
         case Call():
             return replace(record, operation=without_optional_fields(record.operation))
+        case CloseSession():
+            return replace(record, by_operator=False)
         case ReleaseFor():
             return replace(record, release=without_optional_fields(record.release))
         case LockRelease():
