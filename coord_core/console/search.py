@@ -90,7 +90,9 @@ async def by_name(client: AsyncClient, plugins: Plugins, prefix: str, after: Lis
     """Return everything whose name starts with `prefix`.  Only a prefix finds the internal locks of plugins."""
     listing, parked = await asyncio.gather(client.list_locks(prefix or "/", limit=ROWS, after=after), read_parked(client))
     rows = [row for row in listing.rows if prefix or not plugins.is_internal(row.path)]
-    names = await names_with_prefix(client, prefix) if prefix and after is None else Matches()
+    names = Matches()
+    if prefix and after is None:
+        names = await names_with_prefix(client, prefix)
     return SearchResult(with_parked(rows, parked.keys), names=names, next=listing.next, lacks_parked=parked.is_cut)
 
 
@@ -235,8 +237,9 @@ async def _find_parked_messages(client: AsyncClient, wanted: SearchFilter, keys:
     async def read_row(key: ParkedKey) -> list[ParkedMatch]:
         path = key.lock.removeprefix(client.namespace)
         pieces = await client.parking(key.lot).waiting(key.key, SEARCHED_WAITERS_MAX)
-        found = [ParkedMatch(path, piece.id, piece.since) for piece in pieces]
         is_named = wanted.matches_name(path) or wanted.matches_name(key.key)
-        return [each for number, each in enumerate(found) if wanted.matches_name(each.id) or (is_named and not number)]
+        first, others = (pieces[:1], pieces[1:]) if is_named else ((), pieces)
+        matching = [piece for piece in others if wanted.matches_name(piece.id)]
+        return [ParkedMatch(path, piece.id, piece.since) for piece in (*first, *matching)]
 
     return [each for part in await asyncio.gather(*map(read_row, keys[:SEARCHED_QUEUES_MAX])) for each in part]

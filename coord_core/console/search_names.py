@@ -75,9 +75,12 @@ class _NameSearch:
     async def topics(self) -> None:
         async def find_consumer_group(path: str) -> str:
             state = await self._client.topic(path).info()
-            for group in () if state is None else state.groups:
+            if state is None:
+                return ""
+            for group in state.groups:
                 if self._wanted.matches_name(group.name) or self._wanted.matches_owner(group.owner):
-                    return f"{owner_in_sentence(group.owner) if group.owner else 'nobody'} reads for the group {group.name}"
+                    reader = owner_in_sentence(group.owner) if group.owner else "nobody"
+                    return f"{reader} reads for the group {group.name}"
             return ""
 
         if self._wanted.session is not None:

@@ -118,3 +118,10 @@ def test_beat_entries_are_signed_by_name(run, shop):
     assert run("beat", "sign", "first") == (0, "done\n")
     assert run("beat", "sign", "first", "second") == (0, "nothing to do: it is signed already\ndone\n")
     assert [entry.name for entry in BeatEntries(shop.app).list() if entry.fault] == ["other"]
+
+
+def test_beat_entry_is_signed_by_the_name_that_the_list_shows(run, shop):
+    run("beat", "add", "mail(anna)", "shop.report", "--crontab", "0 4 * * *")
+    shop.app.conf.coord_signing_key = "k" * 32
+    (shown,) = {word for word in run("beat", "ls")[1].split() if word.startswith("mail(#")}
+    assert run("beat", "sign", shown) == (0, "done\n")

@@ -70,12 +70,17 @@ async def topic(visit: Visit) -> Page:
     state, listed = await visit.ask(("topic", name, start), ask)
     if state is None:
         raise _no_topic_error(name)
+    older = newer = None
+    if listed and listed[0].offset > state.earliest:
+        older = max(state.earliest, listed[0].offset - MESSAGES)
+    if listed and listed[-1].offset + 1 < state.end:
+        newer = listed[-1].offset + 1
     facts = {
         "name": name,
         "state": state,
         "messages": listed[::-1],
-        "older": max(state.earliest, listed[0].offset - MESSAGES) if listed and listed[0].offset > state.earliest else None,
-        "newer": listed[-1].offset + 1 if listed and listed[-1].offset + 1 < state.end else None,
+        "older": older,
+        "newer": newer,
         "start": start,
         "command": visit.command(
             "coord topic read", name, options={"--from": listed[0].offset if listed else "earliest", "--follow": True}

@@ -37,7 +37,9 @@ def dismiss(ctx: click.Context, task_ids: tuple[str, ...], worker: str | None, i
     workers_by_id = {task.id: task.worker for namespace in namespaces for task in reported_losses(namespace)}
     if unknown := [task_id for task_id in task_ids if task_id not in workers_by_id]:
         raise click.ClickException(escaped(f"nothing was dismissed, because the task {unknown[0]} is not reported as lost"))
-    selected = list(task_ids) or [task_id for task_id, name in workers_by_id.items() if worker in (None, name)]
+    selected = list(task_ids)
+    if not selected:
+        selected = [task_id for task_id, name in workers_by_id.items() if is_all or name == worker]
 
     count = 0
     with Client(operators_url(ctx.obj.app.coord_link.settings.url)) as client:

@@ -11,6 +11,7 @@ from coord_celery.watching.monitoring.arguments import shown_detail, shown_entry
 from coord_celery.watching.reports.queues import LimitReport
 
 import coord_core
+from coord_core.client.jobs import Jobs
 from tests.console.crawling import PageParser
 from tests.coord_celery.command_line import invoke
 from tests.coord_celery.watching.monitoring.stage import LOT, Stage, delivery
@@ -112,6 +113,21 @@ def test_another_console_follows_a_link_with_an_alias(app, stage, console, conso
     assert WORD not in page.html
     assert WORD in console.get(f"{link}&show=arguments").text
     assert console.get(link.replace("%23", "%23000000000000")).status == 404
+
+
+def test_each_link_and_form_with_an_alias_works_at_a_new_console(app, stage, console, consoles):
+    Jobs(stage.client).pause(f"/crm/{MAIL}-paused", 600)
+    stage.client.semaphore(f"/crm/{MAIL}-paused", 2).set_limit(0)
+    links = [link for link in unrequested_pages(console) if "%23" in link]
+    assert {"/work/free", "/work/resume", "/work/drop", "/locks/break"} <= {link.partition("?")[0] for link in links}
+    for link in links:
+        page = consoles(app.conf.coord_url).get(link)
+        assert page.status == console.get(link).status, link
+        assert WORD not in page.html, link
+
+    (resume,) = [link for link in links if link.startswith("/work/resume")]
+    assert consoles(app.conf.coord_url).post(resume, reason="a test").status == 303
+    assert Jobs(stage.client).paused_s(f"/crm/{MAIL}-paused") == 0
 
 
 def test_first_page_of_a_new_console_hides_the_key_of_a_limit(app, stage, consoles):

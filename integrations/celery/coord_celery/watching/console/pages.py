@@ -282,7 +282,8 @@ def _no_task_page(overview: Overview, wanted: str, project: str) -> Page:
     """Only complete events prove that there is no such task."""
     namespaces = [namespace for namespace in overview.namespaces if project in ("", namespace.path)]
     lacks_events = any(not namespace.histories for namespace in namespaces)
-    may_exist = bool(wanted) and (lacks_events or overview.is_cut or bool(overview.unnamed))
+    lacks_tasks = overview.is_cut or overview.unnamed > 0
+    may_exist = bool(wanted) and (lacks_events or lacks_tasks)
     context = {"id": wanted, "may_exist": may_exist}
     status = HTTPStatus.OK if may_exist else HTTPStatus.NOT_FOUND
     return Page("celery/no_task", {"it": shared_context(overview) | context}, status=status, refresh_s=3)
