@@ -56,7 +56,9 @@ class AsyncLostRuns:
         return await self._page(LostRunList(self._path, self._full_cursor(after), subject, runs_max))
 
     async def dismiss(self, tokens: Sequence[FencingToken]) -> int:
-        """End the report of these runs, and return how many of them were reported.  Needs the role `operate`."""
+        """End the report of these runs, and return how many of them were reported.  Needs the role `operate`, even for none."""
+        if not tokens:
+            return await self._change(DismissRuns(self._path, ()))
         count = 0
         for batch in batched(tokens, RUNS_MAX, strict=False):
             count += await self._change(DismissRuns(self._path, batch))
@@ -155,6 +157,11 @@ class LostRuns:
 
     def due(self, *, after: Cursor | None = None) -> LostRunPage:
         return self._run(partial(self._inner.due, after=after))
+
+    def is_due(self, run: LostRun) -> bool:
+        """Return whether a run is still due.  This reads one page, which starts where the run would be."""
+        page = self.due(after=(run.will.place, FencingToken(run.token + 1)))
+        return any(each.token == run.token for each in page.runs)
 
     def settle(self, *, announced: Sequence[FencingToken] = (), withdrawn: Sequence[FencingToken] = ()) -> None:
         self._run(partial(self._inner.settle, announced=announced, withdrawn=withdrawn))

@@ -119,7 +119,7 @@ def prepare(
         )
     else:
         check_plain(task)
-        duties = Duties(record=record, observe=observe)
+        duties = Duties(end_if_announced=steps.end_if_announced, record=record, observe=observe)
     explain_loss = None if stopped_tasks is None else stopped_tasks.explain
     use_request(task, replace(duties, lost_after_success=steps.on_killed_after_success, explain_loss=explain_loss))
 

@@ -23,6 +23,11 @@ def plain_step(gate):
         time.sleep(0.02)
 
 
+@limited_task(app, name="rated step", shared=False, bind=True, rate_limit="100/s")
+def rated_step(self, gate):
+    return work(self, gate)
+
+
 @singleton_task(app, name="second attempt", shared=False, bind=True)
 def second_attempt(self, name, gate):
     if not self.request.retries:

@@ -4,7 +4,7 @@ import json
 import os
 import signal
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -193,16 +193,70 @@ def test_operator_ends_the_sessions_of_a_dead_and_of_a_live_worker(make_shop):
 
 
 @pytest.mark.slow
-def test_workflows_fail_if_a_guarded_or_a_plain_step_is_lost(make_shop):
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_workflow_fails_if_its_step_is_lost_and_the_next_call_runs(make_shop, pool):
+    """A thread may outlive its worker's session, so its workflow keeps the lock for `hold`."""
     shop = make_shop(**TTL)
-    dying, gate = shop.start_worker("-c", "2", *TASKS), shop.gate()
-    steps = {"guarded": shop.task("guarded").si("k", gate), "plain": shop.app.signature("plain step", (gate,))}
-    calls = [singleton_workflow(step | shop.task("follow").s(), name).delay() for name, step in steps.items()]
-    until(lambda: shop.runs() and Path(f"{gate}-reached").exists(), "the steps run")
+    dying, gate = shop.start_worker("-P", pool, "-c", "3", *TASKS), shop.gate()
+    steps = {"guarded": shop.task("guarded").si("k", gate)}
+    steps |= {name: shop.app.signature(f"{name} step", (gate,)) for name in ("plain", "rated")}
+    hold = 600 if pool == "prefork" else 30
+    workflows = [
+        singleton_workflow(step | shop.task("follow").s(), name, on_conflict="skip", hold=hold) for name, step in steps.items()
+    ]
+    calls = [workflow.delay() for workflow in workflows]
+    until(lambda: len(shop.runs()) == 2 and Path(f"{gate}-reached").exists(), "the steps run")
     dying.kill()
-    shop.start_worker("-c", "1", *TASKS)
+    shop.open_gate(gate)
+    shop.start_worker("-c", "3", *TASKS)
     for call in calls:
         assert_lost(call, dying)
+
+    wait_announced(shop, 3)
+    for call in [workflow.delay() for workflow in workflows]:
+        assert call.get(timeout=120)[0] == "followed"
+    wait_announced(shop, 0)
+
+
+@pytest.mark.slow
+def test_worker_that_thaws_does_not_call_the_errbacks_again(make_shop):
+    shop = make_shop(**TTL)
+    frozen, gate = shop.start_worker("-c", "2", *TASKS), shop.gate()
+    step = shop.app.signature("plain step", (gate,)).on_error(shop.app.signature("errback"))
+    results = [singleton_workflow(step, "plain").delay(), start(shop, f"{SHOP}.guarded", "k")]
+    until(Path(f"{gate}-reached").exists, "the step runs")
+    family = [frozen.pid, *(pid for pid, _ in frozen.family())]
+    for pid in family:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        shop.start_worker("-c", "1", *TASKS)
+        wait_announced(shop, 2)
+    finally:
+        for pid in family:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+    frozen.stop()  # it waits for the end of its tasks
+    for result in results:
+        assert_lost(result, frozen)
+    assert len(errbacks(shop)) == 2
+
+
+@pytest.mark.slow
+def test_each_call_after_a_kill_gets_an_outcome(make_shop):
+    shop = make_shop(**TTL)
+    dying, gate = shop.start_worker("-c", "2", *TASKS), shop.gate()
+    guarded = shop.task("guarded")
+    lost = [start(shop, guarded.name, name, gate) for name in ("at once", "later")]
+    with_own_id = guarded.apply_async(("later",), task_id="own")
+    shop.start_worker("-c", "2", *TASKS)
+    dying.kill()
+    stand_in = until(lambda: (call := guarded.delay("at once")).id != lost[0].id and call, "the worker is suspected")
+    assert stand_in.get(timeout=120)
+    with suppress(WorkerLostError):  # it runs if it finds the lock free before the loss is announced
+        with_own_id.get(timeout=120)
+    for result in lost:
+        assert_lost(result, dying)
+    assert guarded.delay("later").get(timeout=120)
 
 
 @pytest.mark.slow

@@ -136,6 +136,8 @@ class Duties:
     #: Is called for a task that coord has stopped, with the task, its `Context`, the stop, and a function that requeues the message
     #: if that is not acknowledged.  Returns the details of this run's end if Celery has nothing to do; None for Celery's handling.
     repeat: Callable[[Task, Any, Stop, Callable[[], object] | None], Any] | None = None
+    #: Like `repeat`, for a task that is never repeated.  Is called with the task and its `Context`.
+    end_if_announced: Callable[[Task, Any], Any] | None = field(default=None, compare=False)
     #: Is called with the task and the `Context` of an acknowledged request that the worker cancels.  Returns the text of its
     #: `WorkerLostError`; None if it has its outcome.
     explain_cancel: Callable[[Task, Any], str | None] | None = None
@@ -349,8 +351,11 @@ class CoordRequest:
         return explain(self.task.name, str(self.id), self.worker_pid, self._accepted_s)
 
     def _instead_of_loss(self, stop: Stop, error: BaseException) -> Any:
-        """If another message goes on with a stopped task, return a failure for which Celery only acknowledges this one."""
+        """If a stopped task gets its outcome elsewhere, return a failure for which Celery only acknowledges this message."""
         duties = self.coord_duties
+        if duties.end_if_announced is not None and (details := duties.end_if_announced(self.task, self._context)):
+            self._details = details
+            return _failure_with(Ignore(stop.text))
         if duties.repeat is None or self._already_cancelled or self._already_revoked:
             return None
         if stop.has_successor:

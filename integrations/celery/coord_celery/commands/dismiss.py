@@ -21,8 +21,8 @@ from coord_core.text import escaped, plural
 def dismiss(ctx: click.Context, task_ids: tuple[str, ...], worker: str | None, is_all: bool) -> None:
     """Stop reporting tasks that were lost with their worker.
 
-    The tasks do not run again, and their results do not change.  For a task that held a lock or a permit, it needs the role
-    operate, which it takes from COORD_ADMIN_URL if the app's URL lacks it.
+    The tasks do not run again, and their results do not change.  It needs the role operate, which it takes from
+    COORD_ADMIN_URL if the app's URL lacks it.
 
     \b
     Examples:

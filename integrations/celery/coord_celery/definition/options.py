@@ -107,6 +107,13 @@ class GuardOptions:
             if getattr(self, name) != getattr(type(self), name):
                 yield f"{name} has no effect {reason}: remove it, or {remedy}"
 
+    @cached_property
+    def holds_until_end(self) -> bool:
+        """For the plugin's own code: whether a run holds a lock or a permit while its body runs."""
+        if not self.rules.locks:
+            return bool(self.limits)  # then it has the lock of its message
+        return not self.rules.is_over_at_start or self._holds_shared_limit
+
     @property
     def _holds_shared_limit(self) -> bool:
         """Whether one of the `limits` is a lock or has permits.  A rate is never full, and a run cannot lose it."""

@@ -23,7 +23,6 @@ from msgspec.structs import replace
 
 from coord_celery.cluster.paths import WORKFLOW_TASK, resource_at
 from coord_celery.config.setting_names import with_real_names
-from coord_celery.definition.options import GuardOptions
 from coord_celery.events.buffer import Buffer, Gap, Item
 from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
@@ -299,7 +298,7 @@ def _details_at_arrival(request: Any) -> Details:
         entry=str(headers.get(ENTRY_HEADER) or ""),
         acks_late=bool(task.acks_late),
         locks=options is not None and ((options.rules.locks and not options.rules.is_over_at_start) or bool(options.limits)),
-        has_will=options is not None and _holds_while_running(options),
+        has_will=options is not None and options.holds_until_end,
         fingerprint=zlib.crc32(f"{request.argsrepr} {request.kwargsrepr}".encode(errors="replace")),
         redelivered=is_redelivered(request),
         rate_limit="" if task.app.conf.worker_disable_rate_limits else str(task.rate_limit or ""),
@@ -308,13 +307,6 @@ def _details_at_arrival(request: Any) -> Details:
         key=key,
         workflow=str(workflow_call["id"]) if workflow_call else "",
     )
-
-
-def _holds_while_running(options: GuardOptions) -> bool:
-    """Return whether a run holds a lock or a permit until its end.  A rate is neither."""
-    if options.rules.locks and not options.rules.is_over_at_start:
-        return True
-    return any(limit.limit is not None for limit in options.limits)
 
 
 def _lock_of_workflow(kwargs: Any) -> str:

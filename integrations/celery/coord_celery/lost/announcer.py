@@ -144,7 +144,8 @@ class Announcer:
             if self._is_of_other_project(run):
                 continue
             attempts = self._attempts.setdefault(run.token, _Attempts(seen_s=time.monotonic(), pause_s=PAUSE_S_MIN))
-            if attempts.next_s > time.monotonic() or not self._try(client, run, attempts):
+            is_paused = attempts.next_s > time.monotonic()
+            if is_paused or not self._try(client, run, attempts):
                 due.add(run.token)
         self._attempts = {token: self._attempts[token] for token in due}
         now_s = time.monotonic()
@@ -198,7 +199,7 @@ class Announcer:
         if lock.acquire(0) is None:
             return False
         try:
-            if any(each.token == run.token for each in self._due_runs(client)):
+            if runs.is_due(run):
                 self._announce(client, loss, attempts)
         finally:
             with suppress(errors.CoordError):  # a lost lock must not hide another error

@@ -79,9 +79,15 @@ def fail(app: Celery, client: Client, backend: Any, loss: Loss) -> None:
 
     backend.mark_as_failure(request.id, error, request=request, store_result=note.stores_result)
     if isinstance(backend, RPCBackend):
-        answered = note.reply_to if note.stores_result and not note.is_uuid else None
-        replies.forward_loss(client, backend, note.task_id, error, answered)
-    steps.on_lost(app, backend, request, error, stores_result=note.stores_result)
+        replies.forward_loss(client, backend, note.task_id, error, _answered_queue(note))
+    steps.on_lost(app, backend, request, error, stores_result=note.stores_result, is_dead=note.is_in_pool_process)
+
+
+def _answered_queue(note: Note) -> str | None:
+    """Like `replies.answered_queue`."""
+    if note.is_uuid or not note.stores_result:
+        return None
+    return note.reply_to
 
 
 def _request_of(app: Celery, loss: Loss) -> Context:

@@ -53,6 +53,8 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
     followers: bytes = b""
     #: Whether the call had followers that did not fit into the note.
     lacks_followers: bool = False
+    #: Whether it runs in a pool process.  A step is killed there before its worker's session ends.
+    is_in_pool_process: bool = False
 
 
 class SignedNote(msgspec.Struct, frozen=True, array_like=True):

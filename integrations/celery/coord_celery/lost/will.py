@@ -11,6 +11,7 @@ from celery import Celery, Task
 from celery.backends.rpc import RPCBackend
 
 from coord_celery.adapter.tracer import ignores_result
+from coord_celery.cluster.link import Role
 from coord_celery.cluster.paths import lost_path
 from coord_celery.config.settings import Settings
 from coord_celery.definition.key_text import GLOBAL_KEY
@@ -35,8 +36,32 @@ _KEYS_S = 1.0
 _keyrings: WeakKeyDictionary[Celery, tuple[float, Keyring]] = WeakKeyDictionary()
 
 
-def will_of(task: Task, request: Any, key: str) -> Will | None:
-    """Return the will of a message that is about to run; None if it cannot have one.  `request`: its `Context`."""
+def will_of_run(task: Task, request: Any, key: str) -> Will | None:
+    """Return the will of a guarded task that is about to run; None if it cannot have one.  `request`: its `Context`."""
+    return _will_of(task, request, key, work=_work_of(task, request, key))
+
+
+def will_of_step(task: Task, request: Any, workflow_path: str) -> Will | None:
+    """Like `will_of_run`, for a step that holds nothing of its own.
+
+    The members of a group do distinct work, so the success of one must not end the report of another.  Their arguments cannot tell
+    them apart, because those change from one execution to the next.
+    """
+    return _will_of(task, request, workflow_path, work=f"{workflow_path} {_index_in_group(request)}")
+
+
+def _index_in_group(request: Any) -> int | None:
+    """If a member is a chain, only its last task has the index."""
+    if request.group_index is not None:
+        return _count(request.group_index)
+    for successor in reversed(request.chain or ()):
+        index: int | None = successor.get("options", {}).get("group_index")
+        if index is not None:
+            return index
+    return None
+
+
+def _will_of(task: Task, request: Any, key: str, *, work: str) -> Will | None:
     app = task.app
     settings: Settings = app.coord_link.settings
     place = lost_path(app.main)
@@ -65,7 +90,7 @@ def will_of(task: Task, request: Any, key: str) -> Will | None:
     if not content or len(note) > NOTE_BYTES_MAX:
         _log.warning("Task %s gets no result if its worker dies, because coord cannot store its id", task.name)
         return None
-    return Will(place, bounded(task_id), subject_of(task.name, _work_of(task, request, key)), summary, note)
+    return Will(place, bounded(task_id), subject_of(task.name, work), summary, note)
 
 
 def _work_of(task: Task, request: Any, key: str) -> str:
@@ -85,10 +110,14 @@ def is_redelivered_after_loss(task: Task, request: Any) -> bool:
     `retry_on_worker_lost` does not count: only a worker that outlives its pool process can send that retry.
     """
     link = task.app.coord_link
-    if not task.acks_late:
+    if task.acks_late:
+        is_kept = link.settings.redelivers
+    else:
         # The pool `solo` acknowledges after the body.  RabbitMQ then delivers the message at once, and Redis only after an hour.
-        return bool(link.has_solo_pool and link.settings.uses_rabbitmq and not _ends_with_worker(task.app, request))
-    return bool(link.settings.redelivers and not _ends_with_worker(task.app, request))
+        is_kept = link.has_solo_pool and link.settings.uses_rabbitmq
+    if not is_kept:
+        return False
+    return not _ends_with_worker(task.app, request)
 
 
 def _ends_with_worker(app: Celery, request: Any) -> bool:
@@ -130,6 +159,7 @@ def _note_of(task: Task, request: Any, *, is_redelivered: bool) -> Note:
         message_id=message_id,
         followers=encoded,
         lacks_followers=has_followers and not encoded,
+        is_in_pool_process=app.coord_link.role is Role.POOL_PROCESS,
     )
 
 

@@ -22,7 +22,7 @@ from coord_celery.cluster.paths import WORKFLOW_TASK, is_spare, task_ids_of
 from coord_celery.cluster.revoked import is_revoked
 from coord_celery.config.project import Project
 from coord_celery.errors import CoordUnavailable, KeyArgumentError, LockLost, SingletonConflict
-from coord_celery.lost.will import will_of
+from coord_celery.lost.will import will_of_run
 from coord_celery.messages.copies import is_delivered_again, is_redelivered, may_be_redelivered, run_record_path, was_worker_cut_off
 from coord_celery.messages.headers import (
     ATTEMPT_HEADER,
@@ -496,8 +496,8 @@ def _job_of(run: Run, turn_queue: str, to_park: tuple[str, Wait] | None, sleep_m
 
 def _will_of(run: Run) -> Will | None:
     """The cluster keeps a will only while its run holds a lock or a permit."""
-    if run.takes_lock:
-        run.will = will_of(run.task, run.request, run.key)
+    if run.options.holds_until_end or _message_lock(run):
+        run.will = will_of_run(run.task, run.request, run.key)
     return run.will
 
 

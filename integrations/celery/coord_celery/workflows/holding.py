@@ -76,7 +76,7 @@ class Holding:
         self.has_record = False
         #: Whether the step's message was parked or sent back to the broker.
         self.comes_again = False
-        #: What the cluster keeps if the step is lost with its worker (`lost/`).  A guarded task has a will of its own.
+        #: What the cluster keeps if the step is lost with its worker (`lost/`).  None if the step's run has a will of its own.
         self.will: Will | None = None
         self.has_succeeded = False
         #: Cluster calls that have failed, such as for the record of a successor.  They are repeated when the step ends, and it

@@ -23,10 +23,11 @@ from coord_celery.cluster.paths import DIRECT_PREFIX, WORKFLOW_TASK
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages.headers import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, random_id
 from coord_celery.messages.stamps import WorkflowExecution, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
+from coord_celery.reservations.read_first import Reads
 from coord_celery.running import direct_calls, finish
 from coord_celery.running.admission import OUTAGE_ERRORS
 from coord_celery.running.decide import Action, Outcome, requeue
-from coord_celery.running.results import has_followers
+from coord_celery.running.results import has_followers, stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.running.runner import own_run
 from coord_celery.tasks.own import OwnTask
@@ -65,7 +66,8 @@ def singleton_workflow(canvas: Signature, name: str, *, on_conflict: str = "wait
         print(nightly.delay().get())  # the result of report
 
     `name`: the path of the lock; "nightly" and "/nightly" are the same.
-    `on_conflict`: if the lock is held.  "wait": the call waits without taking up a worker.  "skip": it succeeds with None.
+    `on_conflict`: if the lock is held.  "wait": the call waits without taking up a worker.  "skip": it succeeds with None, except
+    that one call waits if the call that has the lock has failed.
     `hold`: for how many seconds the workflow keeps its lock while none of its tasks runs or waits for its ETA.  A task that starts
     later fails with `LockLost`.
 
@@ -203,7 +205,8 @@ def _enter_execution(run: Run, path: str, on_conflict: str, hold_s: float, taken
             label = None if found is None else found.owner.label
             run.outcome = Outcome(Action.RUN, path=path, other=label, reason="its lock is held")
             # Never skip a redelivered message: its first delivery may have published none of the workflow's tasks.
-            if waits or not is_new or label == run.task_id:
+            must_run = waits or not is_new or label == run.task_id
+            if must_run or _is_first_after_failure(run, path, label):
                 logger.info("Workflow %s[%s] waits for its lock", path, run.task_id)
                 run.key = path  # the task's last event shows this key
                 finish.pass_on(run, Outcome(Action.WAIT_FOR_LOCK, path=path, other=label))
@@ -216,6 +219,13 @@ def _enter_execution(run: Run, path: str, on_conflict: str, hold_s: float, taken
     except errors.CoordError:
         unpark(run.task, path)
         raise
+
+
+def _is_first_after_failure(run: Run, path: str, holder_id: str | None) -> bool:
+    """Whether the call that has the lock has failed, so that it does nobody's work, and no other call waits to do it."""
+    if holder_id is None or stored_state(run.task, holder_id) != states.FAILURE:
+        return False
+    return not Reads(run.task.app.coord_link.client()).lock(path).has_parked
 
 
 def _take_lock(run: Run, path: str, hold_s: float, taken: list[Holding], *, timeout: float) -> None:

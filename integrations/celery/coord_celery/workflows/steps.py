@@ -23,7 +23,7 @@ from coord_celery.adapter.tracer import Tracer, attach, error_of, has_succeeded,
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
-from coord_celery.lost.will import will_of
+from coord_celery.lost.will import will_of_step
 from coord_celery.messages.stamps import (
     CALL_STAMP,
     CHORD_UNLOCK,
@@ -39,7 +39,7 @@ from coord_celery.pool.stoppable import Stopped
 from coord_celery.pool.visibility import hidden_pool_error
 from coord_celery.running import finish, interruptions, runner
 from coord_celery.running.decide import requeue
-from coord_celery.running.results import replace_retry, stored_state
+from coord_celery.running.results import replace_retry, stored_state, was_lost
 from coord_celery.running.run_state import Run
 from coord_celery.running.unstarted import abandon
 from coord_celery.tasks.task import GuardedTask
@@ -93,13 +93,14 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
     receipt = stamp_in(request, RECEIPT_STAMP)
     holding = Holding(task, execution, str(uuid), step_id, receipt)
     holding.on_late_end = partial(calls.end, task.app, execution)
-    plain = None if isinstance(task, GuardedTask) else Context(request, id=uuid, args=args, kwargs=kwargs)
-    if plain is not None:
-        holding.will = will_of(task, plain, execution.path)
+    is_plain = not isinstance(task, GuardedTask)
+    context = Context(request, id=uuid, args=args, kwargs=kwargs)
+    if is_plain or not task.coord_options.holds_until_end:
+        holding.will = will_of_step(task, context, execution.path)
     try:
         substitute_if_refused = _admit_step(task, holding, request)
-        if plain is not None and substitute_if_refused is None:
-            replace_retry(task, plain)
+        if is_plain and substitute_if_refused is None:
+            replace_retry(task, context)
             tracer = partial(interruptions.trace_plain_step, task, tracer)
         with holding.stoppable.entered():
             return _trace_and_propagate_failure(task, substitute_if_refused or tracer, uuid, args, kwargs, request)
@@ -273,10 +274,11 @@ def on_killed(request: Any, error: Any) -> None:
     _end_step(task.app, request.request_dict)
 
 
-def on_lost(app: Celery, backend: Any, request: Context, error: Exception, *, stores_result: bool) -> None:
+def on_lost(app: Celery, backend: Any, request: Context, error: Exception, *, stores_result: bool, is_dead: bool) -> None:
     """Another worker was lost while it ran this task.  If that is a step, pass its failure on to the workflow's call.
 
-    The execution keeps its lock for `hold`: a step whose worker is only cut off may rely on that (`holding.py`).
+    `is_dead`: whether the step cannot have outlived its worker's session.  Otherwise the execution keeps its lock for `hold`,
+    because a step whose worker is only cut off relies on that (`holding.py`).
     """
     stamp = stamp_in(vars(request))
     if not stamp:
@@ -286,6 +288,15 @@ def on_lost(app: Celery, backend: Any, request: Context, error: Exception, *, st
     if not stores_result:
         with suppress(ValueError):  # the stamp is damaged
             calls.after_ignored_result(app, WorkflowExecution.parse(stamp), str(request.id), error)
+    if is_dead:
+        _end_step(app, vars(request))
+
+
+def end_if_announced(task: Task, request: Context) -> Details | None:
+    """Return the details of a stopped step's end if its worker was away for so long that another one has failed it."""
+    if is_step(task.app, vars(request)) and was_lost(task, request.id):
+        return Details(not_run=True, reason="its task has a result")
+    return None
 
 
 def on_killed_after_success(request: Any) -> None:

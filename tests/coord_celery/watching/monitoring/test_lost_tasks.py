@@ -14,9 +14,9 @@ from coord_celery.lost.note import Summary, subject_of
 
 import coord_core
 from coord_core.client.jobs import NO_OWNER, Jobs
-from coord_core.client.lost_runs import LostRuns
+from coord_core.client.lost_runs import AsyncLostRuns, LostRuns
 from coord_core.protocol.jobs import LOCK, AcquireAll, Need
-from coord_core.protocol.lost_runs import Will
+from coord_core.protocol.lost_runs import DismissRuns, Will
 from tests.coord_celery.command_line import invoke
 from tests.coord_celery.watching.monitoring.site import FINE
 from tests.coord_celery.watching.monitoring.stage import BEAT, LOT, Stage, delivery
@@ -215,6 +215,20 @@ def test_plain_task_is_reported_until_the_same_call_has_succeeded(stage, console
     assert console.worst() == ONE_LOST
     succeed("same", 7, ago=0)
     assert console.worst() == GREEN
+
+
+def test_command_needs_the_operators_request_also_for_a_plain_task(app, stage, console, monkeypatch):
+    """The cluster checks the role for that request, and writes it into the audit log."""
+
+    async def refuse(_runs, operation):
+        assert isinstance(operation, DismissRuns)
+        raise coord_core.errors.PermissionDenied("it needs the role operate")
+
+    monkeypatch.setattr(AsyncLostRuns, "_change", refuse)
+    stage.worker()
+    stage.publish(events_of_dead_worker("t1"))
+    assert invoke(app, "dismiss", "t1")[0] != 0
+    assert console.worst() == ONE_LOST
 
 
 def test_command_dismisses_only_what_it_is_told(app, stage, console):

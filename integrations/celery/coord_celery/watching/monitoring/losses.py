@@ -6,6 +6,7 @@ lost only from their events.  If an operator dismisses such a task, its id goes 
 
 import time
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import msgspec
@@ -69,13 +70,16 @@ async def dismiss(client: AsyncClient, namespace: str, losses: Losses, task_ids:
     """End the report of these tasks, and return how many were still reported.  Raises the errors of the client.
 
     `with_unread`: also end that of all records which `losses` only counts.
+
+    The operator's request is also sent if no task has a record, so that the cluster checks the role and writes its audit log.
     """
     count = 0
     tokens = [losses.records[task_id].token for task_id in task_ids if task_id in losses.records]
     if with_unread and losses.unread:
         count = await _lost_runs(client, namespace).dismiss_all()
-    elif tokens:
-        count = await _lost_runs(client, namespace).dismiss(tokens)
+    elif task_ids:
+        with suppress(errors.UnsupportedVersion):  # the cluster is being upgraded, and has no records yet
+            count = await _lost_runs(client, namespace).dismiss(tokens)
 
     without_record = [task_id for task_id in task_ids if task_id not in losses.records]
     return count + await _add_dismissed(client, namespace, without_record)
