@@ -122,6 +122,8 @@ class Attempt:
             is_terminated = first(revokes, "terminate") is not None and run.outcome is None
             has_ended = bool(states - {"REVOKED"}) and self.call.broken != "on_retry"
             return has_ended or is_terminated or (bool(revokes) and run.outcome == "retries" and run.body_end < moment.position)
+        if position(self.lines, "before_start") < moment.position and not first(revokes, "terminate"):
+            return bool(states - {"REVOKED"})  # it had started, and was killed before its body.  A revoke does not stop a run
         has_expired = self.call.expires is not None and self.answer is not None and self.answer.at + self.call.expires < moment.at
         return bool(revokes or states) or has_expired
 
