@@ -94,6 +94,12 @@ def kinds_in_why(app):
     return [problem["kind"] for problem in problems if problem["level"] != "notice" and problem["kind"] != "no_worker"]
 
 
+def test_worker_that_announces_a_loss_is_no_running_task(stage, console):
+    stage.worker()
+    stage.hold("celery", f"{PLACE}/7/lock")
+    assert console.states() == {}
+
+
 def test_loss_is_reported_without_events_or_workers_until_its_key_has_succeeded(app, stage, console, lose):
     lose(t1={"key": "swordfish"})
     page = console.get("/")

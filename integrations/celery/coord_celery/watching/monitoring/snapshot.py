@@ -75,6 +75,7 @@ _SENT_S = 86400.0
 
 _LOCK_KINDS = ("lock", "semaphore")
 _OF_A_MESSAGE = re.compile(r"(.*?/celery/apps/[^/]+/called)/")
+_OF_A_LOST_RUN = re.compile(r"/celery/apps/[^/]+/lost/[^/]+/lock$")
 #: An app needs at most one page.
 _APP_PAGES_MAX = 100
 
@@ -634,6 +635,8 @@ async def _read_locks_and_limits(client: AsyncClient, snapshot: Snapshot) -> Non
         if row.holder is not None and "/outbox-" in path and paths.is_internal(path):
             snapshot.senders.append(Project.of_owner(row.holder.owner))
             continue
+        if _OF_A_LOST_RUN.search(path):
+            continue  # its holder is the worker that announces the loss, and no task
         for holder in await _read_holders(client, path, row, snapshot):
             if task_id := holder.owner.label:
                 since = time.time() - holder.since_ms / 1000
