@@ -247,3 +247,13 @@ def test_command_dismisses_only_what_it_is_told(app, stage, console):
     assert invoke(app, "dismiss", "--all") == (0, "dismissed 1 lost task\n")
     assert console.worst() == GREEN
     assert console.get(DISMISS).status == 404
+
+
+def test_task_whose_lock_has_gone_to_the_next_one_is_not_running(stage, console):
+    """Celery can take ten seconds to report a killed pool process."""
+    stage.worker()
+    received, started = delivery("killed", "started")
+    stage.publish([received | {"coord": {"locks": True, "key": "7"}}, started])
+    until(lambda: console.states() == {"killed": "running"}, "a task whose lock was broken goes on")
+    stage.hold("next")
+    until(lambda: console.states() == {"killed": "unknown", "next": "running"}, "only the holder runs")

@@ -482,11 +482,7 @@ def _set_in_worker_state(task: TaskInfo, record: TaskRecord, latest: Delivery, s
     """Set the state of a task whose delivery has not ended, and whose worker is alive."""
     task.is_in_worker = True
     if latest.started:
-        may_lack_lock = latest.locks and latest.started > snapshot.taken_at - ADMISSION_S
-        if may_lack_lock and State.RUNNING not in snapshot.cut_states:
-            _set_state(task, State.QUEUED, latest.first, "its worker asks for its lock")
-        else:
-            _set_state(task, State.RUNNING, latest.started)
+        _set_started_state(task, record, latest, snapshot)
         return
 
     task.due = latest.due
@@ -497,6 +493,21 @@ def _set_in_worker_state(task: TaskInfo, record: TaskRecord, latest: Delivery, s
         _set_state(task, State.QUEUED, latest.first, "its worker has not started it yet")
     else:
         _set_state(task, State.QUEUED, latest.first)
+
+
+def _set_started_state(task: TaskInfo, record: TaskRecord, latest: Delivery, snapshot: Snapshot) -> None:
+    lacks_lock = latest.locks and record.id not in snapshot.holdings and State.RUNNING not in snapshot.cut_states
+    if lacks_lock and latest.started > snapshot.taken_at - ADMISSION_S:
+        _set_state(task, State.QUEUED, latest.first, "its worker asks for its lock")
+    elif lacks_lock and _is_key_held(record, snapshot):
+        _set_state(task, State.UNKNOWN, latest.started, "another task has its lock, and its worker has not reported its end yet")
+    else:
+        _set_state(task, State.RUNNING, latest.started)
+
+
+def _is_key_held(record: TaskRecord, snapshot: Snapshot) -> bool:
+    resources = filter(None, (resource_at(holding.path) for holding in snapshot.holdings.values()))
+    return any((resource.task, indexed_key(resource.key)) == (record.name, record.key) for resource in resources)
 
 
 def _previous_delivery(record: TaskRecord, latest: Delivery) -> Delivery | None:
