@@ -5,7 +5,7 @@ A job names a *will* in `AcquireAll` or `Retake`.  The token of that grant names
     running     The cluster forgets the will when the job has sent a release for each of its holds, when it is cancelled, and when
                 its attachment ends while the session goes on, unless it was kept (`KeepRuns`).
                 A break of its lock changes nothing.
-    in doubt    Its session has ended.  No query shows the run, because its worker may only be cut off.
+    in doubt    Its session has ended.  No query lists the run, because its worker may only be cut off.
     lost        The leader has been up for one more TTL of that session.  Now the run is *due* (`DueRunList`) until a worker has
                 announced it (`SettleRuns`).  It is also *reported* (`LostRunList`) until a later run with its subject has succeeded
                 (`succeeded` in a release), or an operator dismisses it.  The record stays while it is due or reported.
@@ -151,3 +151,5 @@ class LostRunPage(AnswerStruct, frozen=True, tag=190):
     has_more: bool = False
     #: True if the cluster has no room for further wills, so jobs start without theirs.
     is_full: bool = False
+    #: Whether runs at or below the path are in doubt, and would be reported.  Only in a `LostRunList` without a subject.
+    has_doubts: bool = False

@@ -35,6 +35,8 @@ from coord_core.types import FencingToken, RequestNumber
 
 #: Scanning this many runs takes as long as changing one item.
 _SCANS_PER_CHANGE = 16
+#: A query looks at this many runs that are in doubt.
+_DOUBTS_SCANNED_MAX = 10_000
 
 type _Key = tuple[Any, ...]
 
@@ -106,7 +108,7 @@ class Reports:
     def _lost_runs(self, path: str, tokens: Sequence[FencingToken]) -> list[Run]:
         """Return those of these runs that are lost, and have their place at or below the path."""
         runs = [self._tables.run(token) for token in dict.fromkeys(tokens) if token in self._tables.by_token]
-        return [run for run in runs if run.how and f"{run.will.place}/".startswith(f"{path}/")]
+        return [run for run in runs if run.how and _is_below(run, path)]
 
     def _changed(self, count: int) -> RunsChanged:
         self._entry.effects.work += count
@@ -122,11 +124,18 @@ class Reports:
             return failure
         runs_max = max(0, min(query.runs_max, RUNS_MAX))
         if not query.subject:
-            return self._list_below(self._tables.reported, query, runs_max)
+            page = self._list_below(self._tables.reported, query, runs_max)
+            return replace(page, has_doubts=self._has_doubts(query.path))
         index = self._tables.by_subject
         start, end = (query.path, query.subject), (query.path, query.subject, 0)
         first = start if query.after is None else (*start, 1 - query.after[1])
         return self._page(map(_without_note, self._between(index, first, end)), index.count(start, end), runs_max)
+
+    def _has_doubts(self, path: str) -> bool:
+        tables = self._tables
+        tokens = (token for session in sorted(tables.doubts) for token in sorted(tables.open_by_session[session]))
+        runs = map(tables.run, islice(tokens, _DOUBTS_SCANNED_MAX))
+        return any(_is_below(run, path) and tables.last_success(run.will) < run.token for run in runs)
 
     def _list_below(self, index: SortedList[Any], query: LostRunList | DueRunList, runs_max: int) -> LostRunPage:
         start, end = _range_below(query.path)
@@ -160,6 +169,10 @@ def _check(path: str, count: int) -> Failed | None:
     if count > RUNS_MAX:
         return failures.over_limit("runs of one request", RUNS_MAX, count)
     return failures.check_path(path)
+
+
+def _is_below(run: Run, path: str) -> bool:
+    return f"{run.will.place}/".startswith(f"{path}/")
 
 
 def _range_below(path: str) -> tuple[_Key, _Key]:

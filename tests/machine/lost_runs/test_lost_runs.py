@@ -488,3 +488,17 @@ def test_requests_of_a_run_need_no_version_7():
     for operation in (job("a"), LockRelease("/l", 1, succeeded=True), release, ReleaseFor(release, "/done", 1)):
         assert TABLE.needed_by(operation) == 7
         assert TABLE.needed_by(without_optional_fields(operation)) <= 6
+
+
+def test_list_says_that_runs_are_in_doubt_until_they_are_lost_or_repeated(log):
+    first, second = log.open(), log.open()
+    start(first, "a")
+    start(second, "b", subject="other")
+    assert not log.machine.query(LostRunList(PLACE)).has_doubts
+    first.expire()
+    assert log.machine.query(LostRunList(PLACE)).has_doubts
+    assert not log.machine.query(LostRunList("/other")).has_doubts
+    succeed(log.open(), "again")
+    assert not log.machine.query(LostRunList(PLACE)).has_doubts
+    die(second)
+    assert not log.machine.query(LostRunList(PLACE)).has_doubts

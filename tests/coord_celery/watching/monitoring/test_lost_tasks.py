@@ -257,3 +257,15 @@ def test_task_whose_lock_has_gone_to_the_next_one_is_not_running(stage, console)
     until(lambda: console.states() == {"killed": "running"}, "a task whose lock was broken goes on")
     stage.hold("next")
     until(lambda: console.states() == {"killed": "unknown", "next": "running"}, "only the holder runs")
+
+
+def test_first_page_is_not_green_while_the_cluster_waits_for_a_silent_worker(app, stage, console):
+    stage.worker()
+    with coord_core.connect(re.sub(r"ttl=\w+", "ttl=600s", app.conf.coord_url)) as client:
+        start(client, "t1")
+        session = client.session.session_id
+        stage.client.end_session(session, force=True)
+    until(lambda: "A worker's session has ended while it ran tasks" in console.get("/").text, "the page warns")
+    assert "lost" not in console.get("/").text
+    LostRuns(stage.client, PLACE).withdraw([session])
+    until(lambda: FINE in console.get("/").text, "the page is green")

@@ -16,7 +16,7 @@ from coord_celery.definition.key_text import GLOBAL_KEY
 from coord_celery.lost.note import Summary, read_summary
 from coord_core import AsyncClient, Versioned, errors
 from coord_core.client.lost_runs import AsyncLostRuns, cursor_after
-from coord_core.protocol.lost_runs import LostRun
+from coord_core.protocol.lost_runs import LostRun, LostRunPage
 from coord_core.types import FencingToken
 
 #: Maximum number of records that are read.  Further ones are only counted.
@@ -53,17 +53,19 @@ class Losses:
     unread: int = 0
     #: The ids of the dismissed tasks that have no record.
     dismissed: Collection[str] = ()
+    #: Whether a worker's session has ended during a run, and the cluster still waits for that worker.
+    has_doubts: bool = False
 
 
 async def read_losses(client: AsyncClient, namespace: str) -> Losses:
     """Raises the errors of the client."""
     try:
-        runs, total = await _read_records(_lost_runs(client, namespace))
+        runs, page = await _read_records(_lost_runs(client, namespace))
     except errors.UnsupportedVersion:  # the cluster is being upgraded, and has no records yet
-        runs, total = [], 0
+        runs, page = [], LostRunPage((), 0)
     records = {run.will.id: _loss_of(run) for run in runs}
     dismissed = _ids_in(await client.value(namespace + DISMISSED_PATH).get())
-    return Losses(records, unread=max(0, total - len(runs)), dismissed=frozenset(dismissed))
+    return Losses(records, unread=max(0, page.total - len(runs)), dismissed=frozenset(dismissed), has_doubts=page.has_doubts)
 
 
 async def dismiss(client: AsyncClient, namespace: str, losses: Losses, task_ids: Sequence[str], *, with_unread: bool) -> int:
@@ -89,13 +91,14 @@ def _lost_runs(client: AsyncClient, namespace: str) -> AsyncLostRuns:
     return AsyncLostRuns(client, namespace + paths.APPS)
 
 
-async def _read_records(lost_runs: AsyncLostRuns) -> tuple[list[LostRun], int]:
+async def _read_records(lost_runs: AsyncLostRuns) -> tuple[list[LostRun], LostRunPage]:
+    """Return the runs, and the last page."""
     page = await lost_runs.reported()
     runs = list(page.runs)
     while page.has_more and len(runs) < RECORDS_MAX:
         page = await lost_runs.reported(after=cursor_after(runs[-1]))
         runs += page.runs
-    return runs, page.total
+    return runs, page
 
 
 def _loss_of(run: LostRun) -> Loss:

@@ -95,6 +95,16 @@ def check_deaths(namespace: Namespace) -> Iterator[Problem]:
         if name not in gone:
             yield _returning_tasks(name, tasks, namespace)
 
+    is_told = bool(lost_by_worker or gone or returning)
+    if namespace.snapshot.losses.has_doubts and not is_told:
+        yield _silent_worker(namespace)
+
+
+def _silent_worker(namespace: Namespace) -> Problem:
+    statement = "A worker's session has ended while it ran tasks"
+    to_do = "The worker is dead or cut off. If it is not back within `coord_session_ttl`, this report names it and its tasks"
+    return Problem("warning", Kind.WORKER_GONE, statement, to_do, namespace.path, about="workers")
+
 
 def _check_unread(namespace: Namespace) -> Iterator[Problem]:
     unread = namespace.snapshot.losses.unread
@@ -110,10 +120,10 @@ def _check_unread(namespace: Namespace) -> Iterator[Problem]:
 def _lost_tasks(worker_name: str, tasks: Sequence[TaskInfo], namespace: Namespace) -> Problem:
     names = _names_of(tasks)
     statement = f"{plural(len(tasks), 'task was', 'tasks were')} lost with the worker {worker_name}"
-    details = f"It was running {names}, {ago(tasks[0].since)} ago"
+    details = f"It was running {names}. Its session ended {ago(tasks[0].since)} ago"
     advice = f"Check what the runs of {names} have done, and call them again"
     if len(tasks) == 1:
-        details += f". Its id is {tasks[0].id}"
+        details += f". The task's id is {tasks[0].id}"
         advice = f"Check what {names} has done, and call it again"
 
     records = namespace.snapshot.losses.records
