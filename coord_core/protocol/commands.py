@@ -55,7 +55,7 @@ class CloseSession(CommandStruct, frozen=True, tag=2):
     #: If True, only stop renewing the lease, so that the session's processes stop and leave it.  Whatever remains is freed when the
     #: lease expires.  A session that was handed off is kept for at most one TTL; before machine version 5, it is closed at once.
     gently: bool = False
-    #: Whether an operator ends the session, and not its program.  That changes only what people are told.
+    #: Whether an operator ends the session, and not its program.  Only reports depend on it.
     by_operator: bool = False
 
 

@@ -343,7 +343,7 @@ class LeaderState:
             alive = view is not None and not self._is_dismissed(view)
             left_ms = self._remaining_lease_ms(query.session, lease_ms)
             is_silent = self._is_silent(query.session, lease_ms)
-            if is_silent and view is not None and view.detached is not None and HTTP_SESSION_SUFFIX.search(view.detached.name):
+            if is_silent and view is not None and _is_http_lease(view):
                 is_silent = (left_ms or 0) < view.ttl_ms // 2
             return msgspec.structs.replace(answer, alive=alive, lease_left_ms=left_ms, silent=is_silent)
         if type(answer) is SessionRows:
@@ -426,7 +426,7 @@ class LeaderState:
     def _await_holders(self, view: SessionView) -> None:
         if not view.is_leased:
             return
-        if view.detached is not None and HTTP_SESSION_SUFFIX.search(view.detached.name):
+        if _is_http_lease(view):
             return  # thousands of these may share the connection of one console
         for attachment in self._machine.holders(view.session):
             self._absent.grant(attachment, min(view.ttl_ms, AWAITED_MS_MAX), self._started_ms)
@@ -443,3 +443,7 @@ class LeaderState:
             self._leases.grant(view.session, view.ttl_ms, lease_ms)
         else:
             self._holds.grant(view.session, 0, ends_ms)
+
+
+def _is_http_lease(view: SessionView) -> bool:
+    return view.detached is not None and HTTP_SESSION_SUFFIX.search(view.detached.name) is not None

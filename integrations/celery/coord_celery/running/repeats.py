@@ -53,8 +53,8 @@ def repeat(task: Task, request: Any, stop: Stop, give_back: Callable[[], object]
     """
     if stop.has_copy:  # a failure would be the result, and call errbacks, although the copy goes on
         return Details(not_run=True, reason=stop.text)
-    if not stop.has_result and results.was_lost(task, request.id) and not may_share_id(request.headers or {}):
-        return _after_result(states.FAILURE)  # this worker was away for so long that another one has failed the task (`lost/`)
+    if not stop.has_result and _has_failed_as_lost(task, request):
+        return _after_result(states.FAILURE)
     if not _is_repeated(task, request, stop):
         return None
 
@@ -78,6 +78,11 @@ def repeat(task: Task, request: Any, stop: Stop, give_back: Callable[[], object]
         count = message.headers[REPEATS_HEADER]
         logger.warning("Task %s[%s] is sent again (repeat %d of at most %d)", task.name, request.id, count, REPEATS_MAX)
     return Details(comes_again=True, reason=stop.text)
+
+
+def _has_failed_as_lost(task: Task, request: Any) -> bool:
+    """Whether this worker was away for so long that another one has failed the task (`lost/`)."""
+    return results.was_lost(task, request.id) and not may_share_id(request.headers or {})
 
 
 def _is_repeated(task: Task, request: Any, stop: Stop) -> bool:
@@ -127,7 +132,7 @@ def _publish_later(task: Task, request: Any, message: TaskMessage, stop: Stop) -
         results.store_stopped(task, request, stop.text, repeats=repeats_of(request.headers))
     while True:
         time.sleep(_PAUSE_S)
-        if results.was_lost(task, request.id) and not may_share_id(request.headers or {}):
+        if _has_failed_as_lost(task, request):
             return
         try:
             _publish(task, message)
