@@ -21,7 +21,7 @@ from celery.exceptions import ImproperlyConfigured
 from coord_celery import callbacks
 from coord_celery.adapter.pools import Pool, is_forked, is_solo, pool_of, slots_of
 from coord_celery.adapter.releases import check_worker
-from coord_celery.adapter.request import runs_tasks
+from coord_celery.adapter.request import fail_cancelled, runs_tasks
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first, sends_task_events
 from coord_celery.cluster.link import AppLink
@@ -187,6 +187,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._child_monitor.start()
 
     def stop(self, worker: Any) -> None:
+        fail_cancelled()
         ArrivalOrder.of_worker = None
         time_limits.forget()
         self._watches.close()

@@ -65,6 +65,10 @@ _unstarted: WeakValueDictionary[str, CoordRequest] = WeakValueDictionary()
 #: worker exits.
 _accepted: dict[str, CoordRequest] = {}
 
+#: The requests that a cold shutdown has cancelled outside prefork, until `fail_cancelled`.  Celery cancels them in a signal
+#: handler, in which gevent and eventlet cannot wait for the result backend.
+_cancelled: list[CoordRequest] = []
+
 
 #: True while Celery handles the loss of a task that coord has stopped.  Outside prefork, the task's own thread does that.
 is_reporting_stop = ContextVar("is_reporting_stop", default=False)
@@ -308,13 +312,23 @@ class CoordRequest:
                 self._observation.ended(error, self._details, is_internal=is_internal)
 
     def _announce_cancelled(self, emit_retry: bool = True) -> None:
-        explain = self.coord_duties.explain_cancel
-        text = None
-        if explain is not None and self.acknowledged:  # otherwise the broker delivers the message again
-            text = explain(self.task, self._context)
-        if text is None:
-            super()._announce_cancelled(emit_retry=emit_retry and explain is None)  # type: ignore[misc]
+        if self.coord_duties.explain_cancel is None:
+            super()._announce_cancelled(emit_retry=emit_retry)  # type: ignore[misc]
             return
+        if self.acknowledged:  # otherwise the broker delivers the message again
+            if not self.task.app.coord_link.has_pool_processes:
+                _cancelled.append(self)
+            elif self.coord_fail_cancelled():
+                return
+        super()._announce_cancelled(emit_retry=False)  # type: ignore[misc]
+
+    def coord_fail_cancelled(self) -> bool:
+        """Return False if the task has an outcome already."""
+        assert self.coord_duties.explain_cancel is not None
+        text = self.coord_duties.explain_cancel(self.task, self._context)
+        if text is None:
+            return False
+        self._already_cancelled = False  # Celery reports nothing about a cancelled request
         token = is_reporting_stop.set(True)
         try:
             self.on_failure(_failure_with(WorkerLostError(text)))
@@ -323,6 +337,7 @@ class CoordRequest:
         finally:
             is_reporting_stop.reset(token)
         self._already_cancelled = self._has_failed_by_cancel = True
+        return True
 
     def _worker_lost_info(self, exc: BaseException) -> Any:
         """Celery reports a task that has called `sys.exit` as a lost process."""
@@ -461,6 +476,12 @@ def acknowledge_soon(name: str, hub: Any) -> None:
     """Other pools: acknowledge on the worker's event loop, which owns the broker connection.  `hub`: None to do it at once."""
     if (request := _pop_request(name)) is not None:
         request.coord_acknowledge_soon(hub)
+
+
+def fail_cancelled() -> None:
+    """Fail the tasks that the shutdown has stopped.  Call it after the pool has stopped."""
+    while _cancelled:
+        _cancelled.pop().coord_fail_cancelled()
 
 
 def was_given_to_pool(request: Any) -> bool:
