@@ -28,7 +28,7 @@ OVERRIDES = {
     """,
 }
 #: Members that only the package's own modules use.
-INTERNAL = {"coord_celery": "coord_internals rules"}
+INTERNAL = {"coord_celery": "coord_internals holds_until_end rules"}
 #: Modules and names that are public only because Airflow loads them by name.  DAGs do not import them.
 LOADED_BY_AIRFLOW = (
     *("get_provider_info", "hooks.coord.url_of", "links", "plugins", "queues", "triggers.keeper", "triggers.leader"),

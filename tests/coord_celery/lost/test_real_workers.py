@@ -153,6 +153,7 @@ def test_task_that_a_cold_shutdown_stops_fails_without_another_worker(shop, pool
     worker = shop.start_worker("-P", pool, "-c", "2", *TASKS)
     result = start(shop, f"{SHOP}.guarded", "k")
     late = start(shop, f"{SHOP}.guarded_and_redelivered", "k")
+    shop.app.backend.client.client_pause(500)  # the worker has to wait for Redis
     worker.stop(signal.SIGQUIT)
     assert_lost(result, worker)
     assert errbacks(shop) == [f"{result.id} WorkerLostError k"]

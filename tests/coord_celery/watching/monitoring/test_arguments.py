@@ -137,7 +137,9 @@ def test_first_page_of_a_new_console_hides_the_key_of_a_limit(app, stage, consol
 
 
 @pytest.mark.parametrize("has_namespace", [False, True])
-def test_another_console_opens_the_queue_of_a_limits_key(app, cluster, stage, consoles, has_namespace):
+def test_another_console_opens_the_queue_of_a_limits_key(app, cluster, stage, consoles, has_namespace, monkeypatch):
+    for bound in ("NAMESPACES_MAX", "_PAGES_MAX"):  # each earlier test has left a namespace in this cluster
+        monkeypatch.setattr(f"coord_celery.watching.monitoring.projects.{bound}", 10_000)
     url, lot = (app.conf.coord_url, LOT) if has_namespace else (cluster.url, stage.client.namespace + LOT)
     stage.client.parking(LOT).park(waiting_queue_of(f"/crm/{MAIL}"), "in-the-queue", b"", lock=f"/crm/{MAIL}")
     link = "/work/parked?" + urlencode({"name": lot, "key": waiting_queue_of(f"/crm/{shown_key(MAIL)}")})
