@@ -79,7 +79,7 @@ def test_later_task_gets_the_result_of_one_with_its_key_that_already_waits(shop,
     second = shop.app.send_task(f"{SHOP}.guarded", (name,))
     shop.wait_parked(second)
     third = shop.app.send_task(f"{SHOP}.guarded", (name,))
-    until(lambda: third.state == "WAITING", "it has joined the waiting task")
+    shop.wait_parked(third)
     shop.open_gate(gate)
     assert first.get(timeout=60) < second.get(timeout=60) == third.get(timeout=60)
     assert len(shop.runs_of(name)) == 2
