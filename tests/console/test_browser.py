@@ -219,7 +219,7 @@ def test_double_click_acts_once_and_shows_the_success(cluster: Dev, url: str, pa
         for _ in range(2):  # the first response is still to come, because the break waits for the holder
             with tab.expect_request(lambda request: request.method == "POST"):
                 tab.mouse.click(button["x"] + 5, button["y"] + 5)
-    tab.locator("#receipt").wait_for()
+        tab.locator("#receipt").wait_for()  # the holder must not release the lock before the console has acted
     while "Waiting" in tab.inner_text("#receipt"):
         tab.reload()
     assert tab.inner_text("#receipt").startswith(f"The lock {name} was taken from")

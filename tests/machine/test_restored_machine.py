@@ -29,7 +29,7 @@ def after_a_restore(log: Log, command: Command) -> tuple[Applied, Applied]:
 @pytest.mark.more
 def test_repeatedly_restored_machine_matches_one_that_never_restarted() -> None:
     """Otherwise the cluster mistakes a healthy node for a damaged one, because its hash differs from the others'."""
-    restores, accepted = restore_check.run(20_000, first_seed=1)
+    restores, accepted = restore_check.run(30_000, first_seed=1)
     assert restores >= 50, "too few restores for a verdict"
     assert [kind.__name__ for kind in get_args(Operation) if accepted[kind] < 5] == [], accepted
     assert [kind.__name__ for kind in get_args(Command) if kind is not Call and accepted[kind] < 5] == [], accepted
